@@ -1,4 +1,4 @@
-"""Run one island of TorchTitan's DiLoCo (torchtitan.experiments.torchft), the baseline of several benchmarks.
+"""Run one island of TorchTitan's DiLoCo or local SGD (torchtitan.experiments.torchft), the baseline of several benchmarks.
 
     python -m benchmarks.torchft_island --job.config_file FILE.toml --island.id N [--section.key value ...]
 
@@ -51,6 +51,7 @@ from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.config.load import load_config, take_config_file
 from torchtitan_diloco.configure import trainer_config
+from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.process import die_with_parent
 from torchtitan_diloco.titan import cpu
@@ -98,7 +99,7 @@ class PacedTrainer(FaultTolerantTrainer):
 
         def configured(*arguments: Any, **options: Any) -> Any:
             diloco = build(*arguments, **options)
-            self.fragments = diloco._fragments
+            self.fragments = getattr(diloco, "_fragments", [])  # LocalSGD has none
             for fragment in self.fragments:
                 for group in fragment._outer_optimizer.param_groups:
                     group.update(lr=self.config.outer_lr, momentum=self.config.outer_momentum)
@@ -131,18 +132,23 @@ class PacedTrainer(FaultTolerantTrainer):
         self._unsent = [0 if healed else steps + 1 for steps in self._unsent]
         if slot is None:
             return
-        fragment = slot % len(self.fragments)
+        fragment = slot % len(self._unsent)
         if committed:
             self._trace_round(slot, self._unsent[fragment] - self.config.fault_tolerance.fragment_sync_delay)
-        self._unsent[fragment] = 0  # a failed commit restores the global parameters too
+        if committed or self.fragments:  # after a failed commit, only DiLoCo restores the global parameters
+            self._unsent[fragment] = 0
 
     def _trace_round(self, slot: int, steps: int) -> None:
         """Log a committed slot, whose delta held ``steps`` of this island's own steps."""
         seconds = time.monotonic() - self._rested
-        fragment = slot % len(self.fragments)
+        self.trace.step = self.step  # a heal may have moved it
+        fragment = slot % len(self._unsent)
+        shared = self.model_parts[0].parameters()
+        if self.fragments:
+            shared = self.fragments[fragment].original_parameters.values()
         digest = hashlib.sha256()
-        for tensor in self.fragments[fragment].original_parameters.values():
-            digest.update(tensor.detach().view(torch.uint8).numpy())
+        for tensor in shared:
+            digest.update(local_part(tensor.detach()).view(torch.uint8).numpy())
         self.trace.event(
             "round",
             round=slot,
@@ -182,7 +188,7 @@ def upstream_config(words: Sequence[str]) -> PacedTrainer.Config:
         replica_id=ours.island.id,
         group_size=islands,
         min_replica_size=1 if come_and_go else islands,
-        semi_sync_method="diloco",
+        semi_sync_method=ours.semi_sync.method,
         sync_steps=ours.island.own_sync_every or ours.semi_sync.sync_every,
         num_fragments=ours.semi_sync.fragments,
         fragment_sync_delay=ours.semi_sync.overlap,
@@ -202,9 +208,13 @@ def upstream_config(words: Sequence[str]) -> PacedTrainer.Config:
 
 
 def main(words: Sequence[str]) -> None:
+    train(upstream_config(words))
+
+
+def train(config: PacedTrainer.Config) -> None:
     die_with_parent()
     init_logger()
-    trainer = upstream_config(words).build()
+    trainer = config.build()
     try:
         trainer.train()
     finally:

@@ -71,7 +71,11 @@ class MemoryStore(NoStore):
 
 
 class VirtualNetwork:
-    """A hub, which is None while it is down, and its clients."""
+    """A hub, which is None while it is down, and its clients.
+
+    Attributes:
+        hub_link_s: The time for which a fragment occupies the hub's link, besides the time of its route.
+    """
 
     def __init__(self, lease_s: float) -> None:
         self.clock, self.store = VirtualClock(self._settle), MemoryStore()
@@ -79,6 +83,8 @@ class VirtualNetwork:
         self.clients: list[VirtualClient] = []
         self.hub: Hub | None = None
         self.changes = 0  # of anything that a client may be waiting for
+        self.hub_link_s = 0.0
+        self._link_free = {"up": 0.0, "down": 0.0}
         self._seen: object = None
         self._deadline: float | None = None
         self.start_hub()
@@ -89,6 +95,11 @@ class VirtualNetwork:
 
     def kill_hub(self) -> None:
         self.hub = None
+
+    def queue_fragment(self, direction: str) -> float:
+        """Return when a fragment will have passed the hub's link, which carries one at a time in each direction."""
+        self._link_free[direction] = max(self.clock.now, self._link_free[direction]) + self.hub_link_s
+        return self._link_free[direction]
 
     def _tick(self) -> None:
         for client in self.clients:
@@ -140,7 +151,7 @@ def route(hub: Hub, member: Member, path: str, body: Any) -> Any:
 
 
 class VirtualLink:
-    """The hub's routes as direct calls. Transfers take the route's time and do not slow each other down."""
+    """The hub's routes as direct calls. A transfer takes its turn on the hub's link, and the route's time."""
 
     url = "virtual"
 
@@ -168,7 +179,7 @@ class VirtualLink:
         self, path: str, data: torch.Tensor, ranges: Iterable[Any], moved: Callable[[int], None], **_: int
     ) -> None:
         kind, name = path.split("/")[1:3]
-        share = self._transfer(path, self._client.route.upload_s) if kind == "slots" else 1.0
+        share = self._transfer(path, "up", self._client.route.upload_s) if kind == "slots" else 1.0
         hub, member, end = self._hub, self._member, int(share * data.nbytes)
         upload = hub.slots.upload(member, int(name)) if kind == "slots" else hub.bring(member, name)
         if end > (start := min(ranges)[0]):
@@ -182,7 +193,7 @@ class VirtualLink:
         kind, *names = path.split("/")[1:]
         if kind == "state":
             data = self._hub.handshake.snapshots.tensor(*names)
-        elif self._transfer(path, self._client.route.download_s) < 1:
+        elif self._transfer(path, "down", self._client.route.download_s) < 1:
             raise WouldBlock
         else:
             data = (
@@ -194,14 +205,15 @@ class VirtualLink:
         into.add(0, into.nbytes)
         moved(into.nbytes)
 
-    def _transfer(self, path: str, seconds: float) -> float:
+    def _transfer(self, path: str, direction: str, seconds: float) -> float:
         """Return the completed share of a background transfer. Those of a join are part of the job's start-up time."""
         now = self._clock.now
         if self._clock.in_task:
             return 1.0
         if path not in self.transfers:
-            self.transfers[path] = now, now + seconds
-            self._clock.at(now + seconds, self._client.wake)
+            end = self._client.network.queue_fragment(direction) + seconds
+            self.transfers[path] = now, end
+            self._clock.at(end, self._client.wake)
         start, end = self.transfers[path]
         if now < end:
             return min(0.999, (now - start) / (end - start))

@@ -100,6 +100,7 @@ class Llama(Workload):
     file: Path
     steps: int | None = None
     bfloat16: bool = False
+    held_out_sequences: int = HELD_OUT
 
     def describe(self) -> dict[str, Any]:
         config = self.config({})
@@ -136,7 +137,7 @@ class Llama(Workload):
 
     def held_out(self, config: RunConfig) -> torch.Tensor:
         samples = _samples(config)[1]
-        return _read(samples, np.random.default_rng(0).permutation(len(samples))[:HELD_OUT])
+        return _read(samples, np.random.default_rng(0).permutation(len(samples))[: self.held_out_sequences])
 
     def schedule(self, config: RunConfig) -> Callable[[int], float]:
         optimizer = torch.optim.SGD([torch.zeros(1)])

@@ -1,11 +1,11 @@
 """Measure the speed-up: how much longer the fastest island needs alone for the final held-out loss of a fleet.
 
     python -m benchmarks.speed_up                          # print the published results
-    python -m benchmarks.speed_up virtual --results FILE   # tune and measure on the virtual clock
-    sudo .venv/bin/python -m benchmarks.speed_up real --results FILE    # confirm with real trainers, on an idle machine
+    python -m benchmarks.speed_up virtual --results FILE   # tune and measure the larger model on the virtual clock
+    sudo .venv/bin/python -m benchmarks.speed_up real --results FILE    # compare with an idealized TorchFT
 
-Run a command again to resume. Training needs Debian's dict-gcide and a C++ compiler.
-README.md beside this file has the method.
+Run a command again to resume. Training needs a C++ compiler, and Debian's dict-gcide, dict-wn and dict-foldoc.
+README.md beside this file has the method. `benchmarks.speed_up.campaign` adds queues and crashes.
 """
 
 import argparse
@@ -16,8 +16,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.speed_up import report
+from benchmarks.speed_up.arms import LARGE, SMALL
 from benchmarks.speed_up.comparison import Comparison
-from benchmarks.speed_up.results import PUBLISHED, REAL, VIRTUAL, NotRun, Results
+from benchmarks.speed_up.results import PUBLISHED, REAL, VIRTUAL, Results
+from benchmarks.speed_up.search import SEARCHES
 from torchtitan_diloco.errors import UserError
 
 
@@ -34,13 +36,10 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         type=int,
         nargs="+",
         choices=range(len(report.CASES)),
-        help="only these rows, counted from 0",
+        help="only these rows of the first table, counted from 0",
     )
     parser.add_argument(
         "--pace", type=float, default=0.25, help="seconds per step of the fastest real island"
-    )
-    parser.add_argument(
-        "--plot", type=Path, help="write the figure to this file; needs the `benchmarks` extra"
     )
     return parser.parse_args(argv)
 
@@ -53,11 +52,12 @@ def engines(options: argparse.Namespace) -> dict:
         raise UserError("network namespaces need root; run this with sudo")
     import torch
 
-    from benchmarks.speed_up import learner, real, virtual
+    from benchmarks.speed_up import real, virtual, workloads
 
     logging.disable(logging.WARNING)
     torch.set_num_threads(1)
-    learner.prepare_corpus()
+    torch.set_flush_denormal(True)
+    workloads.prepare_corpus(LARGE if options.train == "virtual" else SMALL)
     if options.train == "virtual":
         return {VIRTUAL: virtual.train}
     return {VIRTUAL: virtual.train, REAL: lambda run: real.train(run, options.pace)}
@@ -67,24 +67,13 @@ def main(argv: Sequence[str]) -> int:
     options = parse(argv)
     cases = [report.CASES[row] for row in options.cases] if options.cases else report.CASES
     try:
-        if not (options.train or options.results.exists()):
-            raise UserError(
-                f"--results: {options.results} does not exist; add `virtual` or `real` to create it"
-            )
-        comparison = Comparison(Results(options.results, engines(options)))
-        print("\n".join(report.table(comparison, cases)))
+        training = Comparison(Results(options.results, engines(options)))
         stored = Comparison(Results(options.results, {}))
-        print("", *report.settings_table(stored), sep="\n")
-        if options.plot:
-            report.plot(stored, options.plot)
+        print(*report.table(training if options.train == "virtual" else stored, cases), sep="\n")
+        print("", *report.torchft_table(training if options.train == "real" else stored), sep="\n")
+        print("", *report.settings_table(SEARCHES, stored.search), sep="\n")
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
-        return 2
-    except NotRun:
-        print(
-            f"error: --plot: {options.results} lacks the runs with real trainers; run `real` first",
-            file=sys.stderr,
-        )
         return 2
     return 0
 

@@ -1,129 +1,116 @@
 """The arms of the benchmark: their islands, links and settings. All times are in steps of the fastest island."""
 
 import math
-import random
-import tomllib
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks import campaign
 from benchmarks.harness.releases import REPO
 from benchmarks.quality_study.settings import Settings
-from torchtitan_diloco.sweep.grid import flatten
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 STEPS = 6000
-"""The length of the headline run: 100 rounds of the recipe's H."""
+"""The length of a fleet's run: 100 rounds of H = 60."""
 WARM_UP = 0.02
 """The share of a run's steps, as in the recipe."""
 RATE = "optimizer.lr"
-RATES = (0.002, 0.0028, 0.004, 0.0056, 0.008, 0.011, 0.016)
-OUTER_RATE, MOMENTUM = "semi_sync.outer.lr", "semi_sync.outer.momentum"
-OUTER_RATES = (0.4, 0.6, 0.8, 1.0, 1.3, 1.7)
-MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.8, 0.9)
+OUTER_RATE = "semi_sync.outer.lr"
+MOMENTUM = "semi_sync.outer.momentum"
+ADAPTIVE = "semi_sync.outer.adaptive"
+SYNC_EVERY = "semi_sync.sync_every"
+DECOUPLED = {
+    "semi_sync.method": "decoupled",
+    "semi_sync.found": "any",
+    SYNC_EVERY: 60,
+    "semi_sync.fragments": 20,
+    "semi_sync.overlap": 2,
+    "semi_sync.decoupled.quorum": 1,
+    "semi_sync.decoupled.max_staleness": 32,
+    "semi_sync.merge.method": "mean",
+    "semi_sync.codec.wire": "int4",
+    ADAPTIVE: True,
+    OUTER_RATE: 0.8,
+    MOMENTUM: 0.3,
+}
+"""The recipe's method before tuning. It is a copy, so that the stored runs stay valid when the recipe adopts a result."""
+
+
+@dataclass(frozen=True)
+class Model:
+    """A TOML ``file`` beside this module, and its text.
+
+    Attributes:
+        dictionaries, documents: Debian's packages dict-NAME, and how many pieces of 1,024 characters to draw from them.
+        batches: The most that all islands of a run may read.
+    """
+
+    file: str
+    dictionaries: tuple[str, ...]
+    documents: int | None
+    batches: int
+    held_out_sequences: int
+
+    @property
+    def path(self) -> Path:
+        return Path(__file__).parent / self.file
+
+
+SMALL = Model("base.toml", ("gcide",), 16384, batches=62_000, held_out_sequences=2048)
+LARGE = Model("large.toml", ("gcide", "wn", "foldoc"), None, batches=15_000, held_out_sequences=8192)
 
 
 @dataclass(frozen=True)
 class Link:
-    """A link as `plan` predicts it for the recipe, so that the small model is as slow to send as the recipe's.
+    """A link as `plan` predicts it for the recipe, so that a small model is as slow to send as the recipe's.
 
     Attributes:
         wan: The argument of `plan --wan`.
         model_steps: The time to send the model once in float32.
         exchange_steps: The time from sending one of the recipe's fragments to receiving its result, with the hub's work.
+        hub_steps: The part of that time, each way, in which no other fragment can use the hub's link.
     """
 
     wan: str
     model_steps: float
     exchange_steps: float
+    hub_steps: float = 0.0
 
 
 RECIPE_LINK = Link("2Gbit,25ms", 36.3, 1.0)
-SLOW_LINK = Link("300Mbit,25ms", 242.0, 3.6)
+SHARED_LINK = replace(RECIPE_LINK, hub_steps=0.24)
+"""The hub's link is no faster than one site's."""
 
 
 @dataclass(frozen=True)
 class Arm:
-    """A method on some islands.
-
-    Attributes:
-        slowdowns: Each island's step time. The first island is the fastest.
-        queued: Whether the islands train only during the jobs of `queue_calendar`.
-    """
+    """A method on some islands. ``slowdowns`` has each island's step time, and the first island is the fastest."""
 
     name: str
-    method: Literal["alone", "ours", "torchft"]
+    method: Literal["alone", "ours", "lighthouse", "torchft"]
     slowdowns: tuple[float, ...] = (1.0,)
-    link: Link = RECIPE_LINK
-    queued: bool = False
+    link: Link = SHARED_LINK
+    model: Model = LARGE
 
     @property
     def compute(self) -> float:
         """The islands' compute, as a multiple of the fastest island's."""
-        jobs = queue_calendar(STEPS) if self.queued else [[(0, STEPS)]] * len(self.slowdowns)
-        return (
-            sum(allocated(own) / slowdown for own, slowdown in zip(jobs, self.slowdowns, strict=True)) / STEPS
-        )
+        return sum(1 / slowdown for slowdown in self.slowdowns)
 
 
 THREE_SPEEDS = (1.0, 1.5, 2.0)
+RECIPE_SPEEDS = (1.0, 3.17, 5.17)
+"""JUPITER, Leonardo and LUMI, as `plan` predicts them."""
 ALONE = Arm("alone", "alone")
-FLEET = Arm("three speeds", "ours", THREE_SPEEDS)
-FLEET_SLOW_LINK = Arm("three speeds, slow link", "ours", THREE_SPEEDS, SLOW_LINK)
-QUARTER_SPEED = Arm("two at a quarter of the speed", "ours", (1.0, 4.0, 4.0))
-QUARTER_SPEED_SLOW_LINK = Arm("two at a quarter of the speed, slow link", "ours", (1.0, 4.0, 4.0), SLOW_LINK)
-QUEUED = Arm("two at a third of the speed, all queued", "ours", (1.0, 3.0, 3.0), queued=True)
-TORCHFT = Arm("TorchFT", "torchft", THREE_SPEEDS)
-TORCHFT_SLOW_LINK = Arm("TorchFT, slow link", "torchft", THREE_SPEEDS, SLOW_LINK)
-
-
-@dataclass(frozen=True)
-class Search:
-    """The search begins at the best of ``starts``, and moves along the ``ladders`` of the keys that this start has."""
-
-    starts: Sequence[Settings]
-    ladders: Mapping[str, Sequence[float]]
-
-
-SEARCHES = {
-    "alone": Search(
-        [{RATE: 0.0056}, {RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.3, "semi_sync.sync_every": 20}],
-        {
-            RATE: RATES,
-            MOMENTUM: MOMENTA,
-            OUTER_RATE: OUTER_RATES,
-            "semi_sync.sync_every": (5, 10, 20, 60, 120),
-        },
-    ),
-    "ours": Search(
-        [{RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.3}],
-        {RATE: RATES, MOMENTUM: MOMENTA, OUTER_RATE: OUTER_RATES},
-    ),
-    "torchft": Search(
-        [
-            {
-                RATE: 0.0056,
-                OUTER_RATE: 0.8,
-                MOMENTUM: 0.7,
-                "fragments": 20,
-                "turn": 6,
-                "hidden": 1.0,
-                "alpha": 0.5,
-            }
-        ],
-        {
-            "turn": (6, 12, 18, 30),
-            MOMENTUM: MOMENTA,
-            RATE: RATES,
-            OUTER_RATE: OUTER_RATES,
-            "alpha": (0.0, 0.25, 0.5, 0.75),
-            "fragments": (5, 10, 20, 40),
-            "hidden": (0.0, 0.5, 1.0),
-        },
-    ),
-}
-"""By method. `TorchFTSchedule` explains TorchFT's keys."""
+FLEET = Arm("the recipe's speeds", "ours", RECIPE_SPEEDS)
+FAST_FLEET = Arm("three speeds", "ours", THREE_SPEEDS)
+UNTUNED_FLEET = replace(FLEET, name="the recipe's speeds, untuned outer loop")
+FIXED_STEP_FLEET = replace(FLEET, name="the recipe's speeds, fixed outer step")
+MUON_ALONE = replace(ALONE, name="alone, Muon")
+MUON_FLEET = replace(FLEET, name="the recipe's speeds, Muon")
+MUON_FAST_FLEET = replace(FAST_FLEET, name="three speeds, Muon")
+SMALL_FLEET = Arm("small model, three speeds", "ours", THREE_SPEEDS, RECIPE_LINK, SMALL)
+TORCHFT = replace(SMALL_FLEET, name="small model, idealized TorchFT", method="torchft")
 
 
 @dataclass(frozen=True)
@@ -180,16 +167,16 @@ class Run:
         return round(self.steps / self.schedule.turn_steps)
 
     def island_settings(self, island: int) -> Settings:
-        """Return the TOML keys that an island adds to base.toml."""
+        """Return the TOML keys that an island adds to the model's file."""
         steps = self.steps
         if self.arm.method == "ours":
-            method = dict(flatten(tomllib.loads(RECIPE.read_text())["semi_sync"], "semi_sync."))
+            method = DECOUPLED
         elif self.arm.method == "torchft":
             own_turn = self.schedule.own_turn(island)
             steps = self.turns * own_turn
             method = {
                 "semi_sync.fragments": self.schedule.fragments,
-                "semi_sync.sync_every": self.schedule.fragments * own_turn,
+                SYNC_EVERY: self.schedule.fragments * own_turn,
                 "semi_sync.overlap": self.schedule.delay(island),
                 "semi_sync.mix_alpha": self.settings["alpha"],
                 "transport.kind": "gloo",
@@ -197,7 +184,7 @@ class Run:
         elif OUTER_RATE in self.settings:
             method = {
                 "semi_sync.method": "diloco",
-                "semi_sync.outer.adaptive": True,
+                ADAPTIVE: True,
                 "semi_sync.found": "any",
             }
         else:
@@ -205,19 +192,3 @@ class Run:
         length = {"training.steps": steps, "lr_scheduler.warmup_steps": math.ceil(WARM_UP * steps)}
         searched = {key: value for key, value in self.settings.items() if "." in key}
         return method | length | searched | {"semi_sync.num_islands": len(self.arm.slowdowns)}
-
-
-Jobs = Sequence[tuple[float, float]]
-
-
-def allocated(jobs: Jobs, until: float = math.inf) -> float:
-    """Return the time that the jobs last before ``until``."""
-    return sum(max(0.0, min(end, until) - begin) for begin, end in jobs)
-
-
-def queue_calendar(steps: int) -> list[Jobs]:
-    """Return three sites' jobs in three weeks of `benchmarks.campaign`, scaled so that the first site's last ``steps``."""
-    rng = random.Random(0)
-    sites = [list(campaign.allocations(rng, 3 * campaign.WEEK_S)) for _ in range(3)]
-    scale = steps / allocated(sites[0])
-    return [[(round(begin * scale), round(end * scale)) for begin, end in jobs] for jobs in sites]

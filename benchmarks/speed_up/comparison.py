@@ -2,23 +2,20 @@
 
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 from typing import NamedTuple
 
-from benchmarks.speed_up.arms import ALONE, FLEET, RATE, RATES, SEARCHES, STEPS, Arm, Run
+from benchmarks.speed_up.arms import RATE, Arm, Run
 from benchmarks.speed_up.results import VIRTUAL, Outcome, Results
-from benchmarks.speed_up.search import Point, climb
+from benchmarks.speed_up.search import SEARCHES, Point, climb
 from torchtitan_diloco.errors import UserError
 
-TUNING_SEED, SEEDS = 0, (1, 2, 3)
-TRIALS = 20
-"""The most that any search may use."""
-LENGTHS = [60 * round(STEPS / 60 * 2 ** (power / 2)) for power in range(-5, 6)]
-"""The times for which a baseline is run, each with its own annealing. Neighbours differ by a factor of 1.41."""
-TUNING_STEPS = {"ours": STEPS, "alone": 2 * STEPS, "torchft": LENGTHS[6]}
-"""Each method is tuned near the length at which it is compared."""
+TUNING_SEED = 0
+SEEDS = (1, 2, 3)
+LENGTHS = (3000, 4260, 6000, 8460, 12000, 15000)
+"""The times for which a baseline is run, each with its own annealing. The larger model's text allows no longer one."""
 
 
 @dataclass(frozen=True)
@@ -50,22 +47,24 @@ class Comparison:
         self._results = results
 
     def search(self, arm: Arm) -> tuple[Point, int]:
-        """Return the arm's best settings and the number of trials. All our fleets share the settings of one."""
-        search = SEARCHES[arm.method]
-        tuned = FLEET if arm.method == "ours" else arm
-        return self._climb(tuned, TUNING_STEPS[arm.method], search.starts, search.ladders)
+        """Return the arm's best settings and the number of trials."""
+        search = SEARCHES[arm]
+        inherited = self.search(search.after)[0] if search.after else {}
+        starts = [inherited | start for start in search.starts]
+        return self._climb(arm, search.steps, starts, search.ladders) if search.trials else (starts[0], 0)
 
     def settings(self, arm: Arm, steps: int) -> Point:
-        """Return the result of the search. A baseline also gets its best inner rate for this length."""
+        """Return the result of the search, with the best inner rate for this length if the arm searches that."""
         best = self.search(arm)[0]
-        return best if arm.method == "ours" else self._climb(arm, steps, [best], {RATE: RATES})[0]
+        rates = SEARCHES[arm].rates
+        return self._climb(arm, steps, [best], {RATE: rates})[0] if rates else best
 
-    def _climb(self, arm: Arm, steps: int, starts: Sequence[Point], ladders: dict) -> tuple[Point, int]:
+    def _climb(self, arm: Arm, steps: int, starts: Sequence[Point], ladders: Mapping) -> tuple[Point, int]:
         def loss(point: Point) -> float:
             value = self._results.outcome(VIRTUAL, Run(arm, steps, TUNING_SEED, point))["loss"]
             return value if math.isfinite(value) else math.inf
 
-        return climb(starts, ladders, TRIALS, loss)
+        return climb(starts, ladders, SEARCHES[arm].trials, loss)
 
     def outcomes(self, engine: str, arm: Arm, steps: int, seeds: Sequence[int] = SEEDS) -> list[Outcome]:
         """Return one for each seed. The tuning has seen none of them."""
@@ -87,7 +86,7 @@ class Comparison:
 
         target = self.end_point(engine, fleet, steps, seeds).loss
         if (engine, seeds) == (VIRTUAL, SEEDS):
-            guess = steps * (fleet.compute if baseline == ALONE else 1.4)
+            guess = steps * math.sqrt(fleet.compute / baseline.compute)
             shorter = max(length for length in LENGTHS[:-1] if length <= guess)
         else:
             shorter = self.bracket(VIRTUAL, fleet, steps, baseline)[0]

@@ -1,149 +1,95 @@
 """One island's inner loop on the virtual clock. It computes what the trainer does, without the trainer's overhead."""
 
-import copy
-from collections.abc import Callable, Mapping
-from functools import cache
-from pathlib import Path
+from collections import deque
+from collections.abc import Iterator
 
 import torch
 from torch import nn
-from torch.fx.experimental.proxy_tensor import make_fx
-from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from benchmarks.quality_study.llama import Llama, LlamaReplicas
-from benchmarks.quality_study.model import register
+from benchmarks.harness.virtual_sites import Site
+from benchmarks.quality_study.model import fast_products, register
 from benchmarks.speed_up.arms import Run
-from benchmarks.study import corpus
-from torchtitan_diloco.data.preparing.prepare import prepare
+from benchmarks.speed_up.compiled_step import compiled_step
+from benchmarks.speed_up.workloads import Weights, initial, workload
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.island.muon import split_group
 from torchtitan_diloco.island.replica import Replica
-
-WORKLOAD = Llama(Path(__file__).with_name("base.toml"))
-DOCUMENTS = 16384
-BATCHES = (34_000, 16_000, 12_000)
-"""The batches of each island. No sample occurs twice, and the first island reads the same ones in every arm."""
-
-Weights = Mapping[str, torch.Tensor]
-"""Parameters by canonical name."""
-
-
-def prepare_corpus() -> None:
-    """Write the tokenizer and the corpus that base.toml names, unless they exist. Raises UserError."""
-    config = WORKLOAD.config({})
-    tokenizer = Path(config.model.hf_assets_path)
-    prepared = Path(config.data.sources[0].path)
-    if not prepared.exists():
-        text = prepared.with_name("text.txt")
-        tokenizer.mkdir(parents=True, exist_ok=True)
-        corpus.write_text(text, limit=DOCUMENTS)
-        corpus.write_subword_tokenizer(tokenizer, text, config.model.vocab_size)
-        prepare([text], str(tokenizer), config.training.seq_len, prepared)
-
-
-@cache
-def _batches(seed: int) -> tuple[torch.Tensor, ...]:
-    shape = {"training.steps": sum(BATCHES), "semi_sync.num_islands": 1}
-    return WORKLOAD.batches(WORKLOAD.config(shape), seed).short().split(BATCHES)
-
-
-@cache
-def _initial(seed: int) -> LlamaReplicas:
-    model = WORKLOAD.replicas(WORKLOAD.config({}), 1, seed)
-    assert isinstance(model, LlamaReplicas)
-    return model
-
-
-@cache
-def _held_out() -> torch.Tensor:
-    return WORKLOAD.held_out(WORKLOAD.config({}))
-
-
-@torch.no_grad()
-def held_out_loss(weights: Weights) -> float:
-    """Return the loss by which every arm is scored, on the virtual clock and with real trainers."""
-    model = _initial(0).with_weights({name: tensor[None] for name, tensor in weights.items()})
-    return torch.stack([model.losses(part[None]) for part in _held_out().split(32)]).mean().item()
-
-
-def _views(flat: torch.Tensor) -> dict[str, torch.Tensor]:
-    """Return the parameters that a flat buffer holds, by name."""
-    stacks = _initial(0).stacked
-    parts = flat.split([stack.numel() for stack in stacks.values()])
-    return {
-        name: part.view(stack.shape[1:]) for (name, stack), part in zip(stacks.items(), parts, strict=True)
-    }
-
-
-@cache
-def _gradient() -> Callable[[torch.Tensor, torch.Tensor], torch.Tensor]:
-    """Return the clipped gradient as a compiled function, because an eager step of so small a model is mostly overhead."""
-    model = _initial(0).with_weights({})
-    max_norm = WORKLOAD.config({}).training.max_norm
-
-    def loss(flat: torch.Tensor, batch: torch.Tensor) -> torch.Tensor:
-        model.stacked = {name: tensor[None] for name, tensor in _views(flat).items()}
-        return model.losses(batch.long()[None])[0]
-
-    def clipped(flat: torch.Tensor, batch: torch.Tensor) -> torch.Tensor:
-        gradient = torch.func.grad(loss)(flat, batch)
-        return gradient * (max_norm / (gradient.norm() + 1e-6)).clamp(max=1.0)
-
-    with sdpa_kernel(SDPBackend.MATH):
-        graph = make_fx(clipped)(_initial_buffer(0), _batches(0)[0][0].clone())
-    return torch.compile(graph, fullgraph=True, dynamic=False, options={"cpp_wrapper": True})
-
-
-def _initial_buffer(seed: int) -> torch.Tensor:
-    return torch.cat([stack.detach().flatten() for stack in _initial(seed).stacked.values()])
+from torchtitan_diloco.semi_sync.global_model import global_model
+from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
 
 
 class Learner:
-    """The model, optimizer and position in the data of one island. Its ``weights`` are views of one flat buffer.
+    """The model and optimizers of one island, and the guard's ``Losses``. All islands draw from the same ``batches``.
 
     Attributes:
-        position: Turns the island's step into its position in the learning-rate schedule.
+        site: The site that runs the island, if it has one of our outer loops.
     """
 
-    def __init__(self, run: Run, island: int) -> None:
-        self.config = WORKLOAD.config(run.island_settings(island))
-        self.position: Callable[[int], int] = lambda step: step
-        self._run = run
-        self._island = island
-        self._steps = 0
-        self._schedule = WORKLOAD.schedule(self.config)
-        self._flat = _initial_buffer(run.seed)
-        self.weights = {name: nn.Parameter(view) for name, view in _views(self._flat).items()}
+    def __init__(self, run: Run, island: int, batches: Iterator[torch.Tensor]) -> None:
+        model = run.arm.model
+        self.config = workload(model).config(run.island_settings(island))
+        self.site: Site | None = None
+        stacks = initial(model, run.seed).stacked
+        self.weights = {name: nn.Parameter(stack[0].detach().clone()) for name, stack in stacks.items()}
         module = nn.Module()
         for name, parameter in self.weights.items():
             register(module, name, parameter)
-        options = self.config.optimizer
-        self.optimizer = torch.optim.AdamW(
-            [self._flat],
-            lr=options.lr,
-            betas=(options.beta1, options.beta2),
-            eps=options.eps,
-            weight_decay=options.weight_decay,
-            fused=True,
-        )
-        self.replica = Replica([module], [self.optimizer])
+        self.replica = Replica([module], _optimizers(self.config, self.weights))
+        self._batches = batches
+        self._step = compiled_step(model)
+        self._schedule = workload(model).schedule(self.config)
+        self._latest: deque[torch.Tensor] = deque(maxlen=COMPARED_STEPS)
+        self._losses_and_rates: list[tuple[float, float]] = []
 
     def __deepcopy__(self, memo: dict) -> "Learner":
-        """Copy the state, as a checkpoint does. The default would separate the weights from their buffer."""
-        other = Learner(self._run, self._island)
-        other.position = self.position
-        other._steps = self._steps
-        other._flat.copy_(self._flat)
-        other.optimizer.load_state_dict(copy.deepcopy(self.optimizer.state_dict()))
-        return other
+        """Return the learner itself. A site copies it as its checkpoint, but these runs have only one job."""
+        return self
 
     def train(self, step: int) -> int:
         """Take an inner step, and return its tokens."""
-        batch = _batches(self._run.seed)[self._island][self._steps].clone()
-        self._steps += 1
-        self._flat.grad = _gradient()(self._flat, batch)
-        group = self.optimizer.param_groups[0]
-        group["lr"] *= self._schedule(
-            self.position(step)
-        )  # the method may have lowered it, to warm up a joiner
-        self.optimizer.step()
-        group["lr"] = self.config.optimizer.lr
+        batch = next(self._batches)
+        gradients, loss = self._step(self.weights, batch)
+        for name, gradient in gradients.items():
+            self.weights[name].grad = gradient
+        position = self.site.method.schedule_step(step - 1) + 1 if self.site else step
+        for optimizer in self.replica.optimizers:
+            group = optimizer.param_groups[0]
+            group["lr"] *= self._schedule(position)  # the method may have lowered the rate for a warm-up
+            rate = group["lr"]
+            with fast_products():
+                optimizer.step()
+            group["lr"] = self.config.optimizer.lr
+        self._latest.append(batch)
+        self._losses_and_rates.append((loss.item(), rate))
         return batch[:, 0].numel()
+
+    def take(self) -> list[tuple[float, float]]:
+        taken = self._losses_and_rates
+        self._losses_and_rates = []
+        return taken
+
+    def compare(self, steps: int) -> tuple[list[float], list[float]]:
+        """Return the island's and the anchors' losses on the latest batches. Each pass takes as long as a step."""
+        assert self.site is not None
+        batches = list(self._latest)[-steps:]
+        own = [self._step(self.weights, batch)[1].item() for batch in batches]
+        with global_model(self.site.method, self.site.method.setup):
+            anchors = [self._step(self.weights, batch)[1].item() for batch in batches]
+        self.site.network.clock.sleep(2 * len(batches) * self.site.step_s)
+        return own, anchors
+
+
+def _optimizers(config: RunConfig, weights: Weights) -> list[torch.optim.Optimizer]:
+    options = config.optimizer
+    group = {
+        "params": list(weights.values()),
+        "param_names": list(weights),
+        "lr": options.lr,
+        "betas": (options.beta1, options.beta2),
+        "eps": options.eps,
+        "weight_decay": options.weight_decay,
+    }
+    if options.name == "AdamW":
+        return [torch.optim.AdamW([group], fused=True)]
+    groups = split_group(group, {name: weight.ndim for name, weight in weights.items()})
+    return [torch.optim.AdamW([groups["AdamW"]], fused=True), torch.optim.Muon([groups["Muon"]])]

@@ -24,22 +24,18 @@ from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.titan.tensors import canonical_layout
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
-SNAPSHOTS = 30
-"""Of the global model in a run, at equal distances in steps. The last is the final model."""
-
 Weights = dict[str, torch.Tensor]
 
 
 @dataclass
 class Probe:
-    """Holds an island until all are ready, and records its step times. The first island also saves snapshots."""
+    """Holds an island until all are ready, and records its step times. The first island also saves the final model."""
 
     folder: Path
     island: int
     steps: int
     pace_s: float
     _zero: float | None = None
-    _saved: int = 0
     _paced_s: float = 0.0
     _overrun_s: float = 0.0
 
@@ -52,9 +48,7 @@ class Probe:
             self._zero = time.monotonic()
 
     def before_rest(self, step: int, began: float, weights: Callable[[], Weights]) -> None:
-        """Record a step that has been computed. A snapshot takes the place of sleep."""
-        if self._saved < min(step * SNAPSHOTS // self.steps, SNAPSHOTS - 1):
-            self._save(weights)
+        """Record a step that has been computed."""
         self._paced_s += self.pace_s
         self._overrun_s += max(0.0, time.monotonic() - began - self.pace_s)
 
@@ -65,7 +59,6 @@ class Probe:
 
     def _save(self, weights: Callable[[], Weights]) -> None:
         assert self._zero is not None
-        self._saved += 1
         if self.island == 0:
             save_file(weights(), self.folder / f"{time.monotonic() - self._zero:.4f}.safetensors")
 
@@ -92,11 +85,13 @@ def _exit_with_benchmark() -> None:
 
 
 def server(words: list[str]) -> None:
-    sys.argv[1:] = words
-    cli.main()
+    """Run a command of `torchtitan-diloco`, unless there is none."""
+    if words:
+        sys.argv[1:] = words
+        cli.main()
 
 
-def _before(owner: type, name: str, hook: Callable[..., None]) -> None:
+def before(owner: type, name: str, hook: Callable[..., None]) -> None:
     """Call ``hook`` with a method's arguments before each call of the method."""
     method = getattr(owner, name)
 
@@ -107,7 +102,7 @@ def _before(owner: type, name: str, hook: Callable[..., None]) -> None:
     setattr(owner, name, hooked)
 
 
-def _weights(model: torch.nn.Module) -> Weights:
+def own_weights(model: torch.nn.Module) -> Weights:
     """Return the model's own parameters, by canonical name."""
     return {
         tensor.name: tensor.of(local_part(tensor.source.detach())) for tensor in canonical_layout([model])
@@ -115,7 +110,7 @@ def _weights(model: torch.nn.Module) -> Weights:
 
 
 def _global_weights(trainer: DiLoCoTrainer) -> Weights:
-    weights = {name: tensor.clone() for name, tensor in _weights(trainer.model_parts[0]).items()}
+    weights = {name: tensor.clone() for name, tensor in own_weights(trainer.model_parts[0]).items()}
     for fragment, flat in trainer.method.global_parameters():
         for piece, values in fragment.views(flat):
             weights[piece.spec.name][piece.start : piece.stop] = values
@@ -136,9 +131,9 @@ def our_island(words: list[str], probe: Probe) -> None:
         if trainer.finished:
             probe.finish(partial(_global_weights, trainer))
 
-    _before(DiLoCoTrainer, "train_step", before_step)
-    _before(StepInjector, "after_step", before_rest)
-    _before(DiLoCoTrainer, "close", before_close)
+    before(DiLoCoTrainer, "train_step", before_step)
+    before(StepInjector, "after_step", before_rest)
+    before(DiLoCoTrainer, "close", before_close)
     train.main(words)
 
 
@@ -149,7 +144,7 @@ def torchft_island(words: list[str], probe: Probe) -> None:
     from benchmarks import torchft_island as island
 
     def global_weights(trainer: island.PacedTrainer) -> Weights:
-        return anchors(_weights(trainer.model_parts[0]), trainer.fragments)
+        return anchors(own_weights(trainer.model_parts[0]), trainer.fragments)
 
     def before_rest(trainer: island.PacedTrainer, *_: Any) -> None:
         probe.before_rest(trainer.step, trainer._began, partial(global_weights, trainer))
@@ -161,8 +156,8 @@ def torchft_island(words: list[str], probe: Probe) -> None:
     # The islands have the same seed, so the first sync need not copy one island's state to the others.
     torchft.Manager = partial(torchft.Manager, init_sync=False, hostname=os.environ["MASTER_ADDR"])
     TorchFTManager.get_dp_info = lambda _, degree, rank: (degree, rank)  # each island reads its own shards
-    island.fragment_llm = lambda model, config, _: row_fragments(_weights(model), config.num_fragments)
-    _before(island.PacedTrainer, "train_step", lambda *_: probe.await_start())
-    _before(island.PacedTrainer, "_rest", before_rest)
-    _before(island.PacedTrainer, "close", before_close)
+    island.fragment_llm = lambda model, config, _: row_fragments(own_weights(model), config.num_fragments)
+    before(island.PacedTrainer, "train_step", lambda *_: probe.await_start())
+    before(island.PacedTrainer, "_rest", before_rest)
+    before(island.PacedTrainer, "close", before_close)
     island.main(words)

@@ -1,6 +1,6 @@
 """Run an arm with real trainers and a real hub or Lighthouse, each in a network namespace.
 
-Our fleets are timed: their steps are paced, and their link is limited. A baseline's loss does not depend on time, so it
+Our fleet is timed: its steps are paced, and its link is limited. The idealized TorchFT's loss does not depend on time, so it
 runs at full speed and is charged only the time that it would need with a perfect link and no overhead.
 """
 
@@ -11,21 +11,23 @@ import secrets
 import tempfile
 import time
 import tomllib
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
+from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any
 
 import tomli_w
 from safetensors.torch import load_file
 
-from benchmarks.emulated_wan import Wan
+from benchmarks.emulated_wan import Wan, address
 from benchmarks.harness.events import events
 from benchmarks.quality_study.settings import Settings, with_settings
 from benchmarks.speed_up import programs
 from benchmarks.speed_up.arms import Run
-from benchmarks.speed_up.learner import WORKLOAD, held_out_loss
+from benchmarks.speed_up.results import Outcome
+from benchmarks.speed_up.workloads import held_out_loss, workload
 from benchmarks.wan import island_environment, write_tokens
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import INCARNATION
@@ -45,8 +47,8 @@ _forks = multiprocessing.get_context("forkserver")
 _forks.set_forkserver_preload([programs.__name__, "torchtitan.experiments.torchft.trainer"])
 
 
-def train(run: Run, pace_s: float) -> dict[str, Any]:
-    """Return the final held-out ``loss``, the ``time`` in steps of the fastest island, and the ``curve`` of both.
+def train(run: Run, pace_s: float) -> Outcome:
+    """Return the final held-out ``loss``, the ``time`` in steps of the fastest island, and the `counts`.
 
     Raises UserError if a program fails, or if the machine is too slow for ``pace_s``.
     """
@@ -54,62 +56,87 @@ def train(run: Run, pace_s: float) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         _execute(run, pace_s if is_timed else 0.0, folder)
-        snapshots = sorted((float(path.stem), path) for path in folder.glob("*.safetensors"))
-        losses = [held_out_loss(load_file(path)) for _, path in snapshots]
+        (final,) = folder.glob("*.safetensors")
+        loss = held_out_loss(run.arm.model, load_file(final))
+        counted = counts(list(folder.glob("run/island-*")))
         overrun = max(json.loads(path.read_text())["overrun"] for path in folder.glob("done-*.json"))
         rounds = [events(island, "round") for island in folder.glob("run/island-*")]
     if len({(own[-1]["round"], own[-1]["digest"]) for own in rounds if own}) > 1:
         raise UserError(f"{run.arm.name}: the islands ended with different global parameters")
     if overrun > MAX_OVERRUN:
         raise UserError(f"steps overran their pace by {overrun:.0%}; raise --pace, or use an idle machine")
-    if is_timed:
-        times = [seconds / pace_s for seconds, _ in snapshots]
-    else:
-        total = run.turns * run.schedule.turn_steps if run.arm.method == "torchft" else run.steps
-        times = [total * (number + 1) / len(losses) for number in range(len(losses))]
-    curve = [[round(at), round(loss, 4)] for at, loss in zip(times, losses, strict=True)]
-    timing = {"pace_s": pace_s, "overrun": round(overrun, 4)} if is_timed else {}
-    return {"loss": losses[-1], "time": times[-1], **timing, "curve": curve}
+    if not is_timed:
+        return {"loss": loss, "time": run.turns * run.schedule.turn_steps}
+    return {
+        "loss": loss,
+        "time": float(final.stem) / pace_s,
+        "pace_s": pace_s,
+        "overrun": round(overrun, 4),
+    } | counted
 
 
-def _island_settings(run: Run, island: int, pace_s: float, server: str) -> Settings:
-    base = WORKLOAD.config({})
-    source = {"path": str(Path(base.data.sources[0].path).resolve())}
-    settings = run.island_settings(island) | {
-        "job.name": "run",
-        "job.dump_folder": ".",
-        "island.id": island,
-        "model.hf_assets_path": str(Path(base.model.hf_assets_path).resolve()),
-        "data.sources": [source],
-        "data.shards": SHARDS,
-        "data.seed": run.seed,
-        "debug.seed": run.seed,
-        "debug.pace_step_seconds": pace_s * run.arm.slowdowns[island],
-        "debug.enable_structured_logging": False,
-        "metrics.log_freq": 100,
-    }
-    if run.arm.method == "torchft":
-        speeds = [1 / slowdown for slowdown in run.arm.slowdowns]
-        ends = [round(SHARDS * end / sum(speeds)) for end in itertools.accumulate(speeds, initial=0)]
-        source["present"] = f"{ends[island]}-{ends[island + 1] - 1}"
-        return settings | {"lighthouse.address": server, "transport.exchange_timeout_s": 600.0}
+def counts(islands: Sequence[Path]) -> Outcome:
+    """Return the number of slots with each number of deltas, and the tokens that our islands have lost, by cause."""
+    commits = [event for island in islands for event in events(island, "round") if event["committed"]]
+    deltas = {event["round"]: len(event["participants"]) for event in commits if "participants" in event}
+    accounts = [account for island in islands for account in events(island, "account")[-1:]]
+    lost = sum((Counter(account["counts"]["lost"]) for account in accounts), Counter())
+    return {"slots_by_deltas": Counter(map(str, deltas.values())), "lost": lost} if deltas else {}
+
+
+def _island_settings(run: Run, island: int, pace_s: float) -> Settings:
+    settings = run.island_settings(island) | {"debug.pace_step_seconds": pace_s * run.arm.slowdowns[island]}
     if run.arm.method == "ours":
-        settings["data.assignment"] = "elastic"
-    return settings | {"transport.urls": [server], "transport.token_file": f"island-{island}.token"}
+        return settings | {"data.assignment": "elastic"}
+    speeds = [1 / slowdown for slowdown in run.arm.slowdowns]
+    ends = [round(SHARDS * end / sum(speeds)) for end in itertools.accumulate(speeds, initial=0)]
+    return settings | {
+        "data.sources": [{"path": _corpus(run), "present": f"{ends[island]}-{ends[island + 1] - 1}"}],
+        "transport.exchange_timeout_s": 600.0,
+        "lighthouse.join_timeout_s": 60.0,  # TorchFT's default
+    }
 
 
-def _server_command(run: Run, folder: Path, bind: str) -> list[str]:
-    """Return the command of the hub, after writing its tokens, or that of the Lighthouse."""
-    if run.arm.method == "torchft":
-        return ["lighthouse", "--bind", bind, "--join-timeout-ms", "60000"]  # TorchFT's own timeout
-    return [
-        "hub",
-        "serve",
-        "island-0.toml",
-        "--hub.bind",
-        bind,
-        *write_tokens(folder, len(run.arm.slowdowns)),
-    ]
+def _corpus(run: Run) -> str:
+    return str(Path(workload(run.arm.model).config({}).data.sources[0].path).resolve())
+
+
+def write_files(run: Run, settings: Sequence[Settings], folder: Path) -> list[str]:
+    """Write each island's TOML file with its ``settings``. Return the command of the hub or Lighthouse, if it needs one."""
+    base = tomllib.loads(run.arm.model.path.read_text())
+    bind = f"{address(len(settings))}:{PORT}"
+    has_lighthouse = settings[0].get("transport.kind") == "gloo"
+    for island, own in enumerate(settings):
+        shared = {
+            "job.name": "run",
+            "job.dump_folder": ".",
+            "island.id": island,
+            "model.hf_assets_path": str(Path(base["model"]["hf_assets_path"]).resolve()),
+            "data.sources": [{"path": _corpus(run)}],
+            "data.shards": SHARDS,
+            "data.seed": run.seed,
+            "debug.seed": run.seed,
+            "debug.enable_structured_logging": False,
+            "metrics.log_freq": 100,
+        }
+        if has_lighthouse:
+            shared["lighthouse.address"] = f"http://{bind}"
+        else:
+            shared |= {"transport.urls": [f"http://{bind}"], "transport.token_file": f"island-{island}.token"}
+        (folder / f"island-{island}.toml").write_text(tomli_w.dumps(with_settings(base, shared | own)))
+    if has_lighthouse:
+        return ["lighthouse", "island-0.toml", "--bind", bind]
+    options = ["--hub.bind", bind, "--hub.dir", "hub", *write_tokens(folder, len(settings))]
+    return [] if settings[0]["semi_sync.method"] == "none" else ["hub", "serve", "island-0.toml", *options]
+
+
+def start(wan: Wan, site: int, folder: Path, program: Callable[[], None]) -> BaseProcess:
+    """Start a program in a site's namespace. Its output is appended to the site's log in ``folder``."""
+    environment = island_environment(wan.address(site)) | {INCARNATION: secrets.token_hex(6)}
+    place = wan.namespace(site), environment, folder / f"site-{site}.log"
+    process = _forks.Process(target=programs.at_site, args=(*place, program))
+    process.start()
+    return process
 
 
 def _execute(run: Run, pace_s: float, folder: Path) -> None:
@@ -118,11 +145,8 @@ def _execute(run: Run, pace_s: float, folder: Path) -> None:
     rate = 8 * 4 * PARAMETERS / (run.arm.link.model_steps * pace_s * TCP_EFFICIENCY) if pace_s else 0.0
     processes = {}
 
-    def start(site: int, program: Callable[[], None]) -> None:
-        environment = island_environment(wan.address(site)) | {INCARNATION: secrets.token_hex(6)}
-        place = wan.namespace(site), environment, folder / f"site-{site}.log"
-        processes[site] = _forks.Process(target=programs.at_site, args=(*place, program))
-        processes[site].start()
+    def launch(site: int, program: Callable[[], None]) -> None:
+        processes[site] = start(wan, site, folder, program)
         stack.callback(processes[site].join)
         stack.callback(processes[site].kill)
 
@@ -137,18 +161,12 @@ def _execute(run: Run, pace_s: float, folder: Path) -> None:
     with ExitStack() as stack:
         queue_s = max(0.05, 8 * QUEUE_BYTES / rate) if rate else 0.05
         wan = stack.enter_context(Wan(len(islands) + 1, queue_s=queue_s))
-        bind = f"{wan.address(len(islands))}:{PORT}"
-        settings = [_island_settings(run, island, pace_s, f"http://{bind}") for island in islands]
-        for island, own in enumerate(settings):
-            tables = with_settings(tomllib.loads(WORKLOAD.file.read_text()), own)
-            (folder / f"island-{island}.toml").write_text(tomli_w.dumps(tables))
-        server = _server_command(run, folder, bind)
-        if settings[0].get("semi_sync.method") != "none":
-            start(len(islands), partial(programs.server, server))
+        settings = [_island_settings(run, island, pace_s) for island in islands]
+        launch(len(islands), partial(programs.server, write_files(run, settings, folder)))
         program = programs.torchft_island if run.arm.method == "torchft" else programs.our_island
         for island, own in enumerate(settings):
             probe = programs.Probe(folder, island, own["training.steps"], own["debug.pace_step_seconds"])
-            start(island, partial(program, ["--job.config_file", f"island-{island}.toml"], probe))
+            launch(island, partial(program, ["--job.config_file", f"island-{island}.toml"], probe))
         wait_for("ready-{}")
         time.sleep(1)  # for a hub to receive the initial model
         wan.set(rate, DELAY_STEPS * pace_s)

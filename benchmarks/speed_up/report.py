@@ -1,97 +1,77 @@
-"""The tables and the plot of docs/measurements.md."""
+"""The tables of docs/measurements.md, and of the README beside this file."""
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-
 from benchmarks.speed_up import arms
-from benchmarks.speed_up.arms import ALONE, FLEET, STEPS, TORCHFT, Arm
+from benchmarks.speed_up.arms import STEPS, Arm
 from benchmarks.speed_up.comparison import Comparison
-from benchmarks.speed_up.results import REAL, VIRTUAL, NotRun
-
-SYNC_EVERY = 60
+from benchmarks.speed_up.results import REAL, VIRTUAL, NotRun, Outcome
+from benchmarks.speed_up.search import Point
 
 
 class Case(NamedTuple):
-    engine: str
     fleet: Arm
-    steps: int = STEPS
-    torchft: Arm | None = None
+    alone: Arm = arms.ALONE
 
 
 CASES = [
-    Case(REAL, FLEET, torchft=TORCHFT),
-    Case(VIRTUAL, FLEET, STEPS // 4),
-    Case(VIRTUAL, FLEET, STEPS // 2),
-    Case(VIRTUAL, FLEET, torchft=TORCHFT),
-    Case(VIRTUAL, FLEET, 2 * STEPS),
-    Case(VIRTUAL, arms.FLEET_SLOW_LINK, torchft=arms.TORCHFT_SLOW_LINK),
-    Case(VIRTUAL, arms.QUARTER_SPEED),
-    Case(VIRTUAL, arms.QUARTER_SPEED_SLOW_LINK),
-    Case(VIRTUAL, arms.QUEUED),
+    Case(arms.FAST_FLEET),
+    Case(arms.FLEET),
+    Case(arms.UNTUNED_FLEET),
+    Case(arms.FIXED_STEP_FLEET),
+    Case(arms.MUON_FAST_FLEET, arms.MUON_ALONE),
+    Case(arms.MUON_FLEET, arms.MUON_ALONE),
 ]
 
 
-def table(comparison: Comparison, cases: list[Case]) -> Iterator[str]:
+def row(*cells: object) -> str:
+    return f"| {' | '.join(map(str, cells))} |"
+
+
+def header(*titles: str) -> list[str]:
+    return [row(*titles), "|---" * len(titles) + "|"]
+
+
+def deltas_per_slot(outcomes: Iterable[Outcome]) -> float:
+    slots = sum((Counter(outcome["slots_by_deltas"]) for outcome in outcomes), Counter())
+    return sum(int(deltas) * count for deltas, count in slots.items()) / slots.total()
+
+
+def table(comparison: Comparison, cases: Sequence[Case]) -> Iterator[str]:
     """Yield a row for each case whose runs exist or can be trained."""
-    yield "| Run with | Islands | Compute | Rounds | Held-out loss | Speed-up | TorchFT's time over ours |"
-    yield "|---|---|---|---|---|---|---|"
-    for engine, fleet, steps, torchft in cases:
+    yield from header("Islands", "Compute", "Held-out loss", "Speed-up", "Deltas per slot", "Lost tokens")
+    for fleet, alone in cases:
         with suppress(NotRun):
-            cells = [engine, fleet.name, f"{fleet.compute:.2f}", str(steps // SYNC_EVERY)]
-            cells.append(f"{comparison.end_point(engine, fleet, steps).loss:.3f}")
-            cells.append(str(comparison.ratio(engine, fleet, steps, ALONE)))
-            cells.append(str(comparison.ratio(engine, fleet, steps, torchft)) if torchft else "")
-            yield f"| {' | '.join(cells)} |"
+            outcomes = comparison.outcomes(VIRTUAL, fleet, STEPS)
+            lost = sum(sum(outcome["lost"].values()) for outcome in outcomes)
+            yield row(
+                fleet.name,
+                f"{fleet.compute:.2f}",
+                f"{comparison.end_point(VIRTUAL, fleet, STEPS).loss:.3f}",
+                comparison.ratio(VIRTUAL, fleet, STEPS, alone),
+                f"{deltas_per_slot(outcomes):.2f}",
+                f"{lost / sum(outcome['trained'] for outcome in outcomes):.2%}",
+            )
 
 
-def settings_table(comparison: Comparison) -> Iterator[str]:
+def torchft_table(comparison: Comparison) -> Iterator[str]:
+    """Yield the comparison with the idealized TorchFT, if its runs exist or can be trained."""
+    yield from header("Held-out loss", "TorchFT's time over ours", "If neither pays for its overhead")
+    with suppress(NotRun):
+        ours = comparison.end_point(REAL, arms.SMALL_FLEET, STEPS)
+        ratio = comparison.ratio(REAL, arms.SMALL_FLEET, STEPS, arms.TORCHFT)
+        yield row(f"{ours.loss:.3f}", ratio, f"{ratio.mean * ours.time / STEPS:.2f}")
+
+
+def settings_table(tuned: Iterable[Arm], search: Callable[[Arm], tuple[Point, int]]) -> Iterator[str]:
     """Yield the result of each search that has been run."""
-    yield "| Arm | Trials | Best settings |"
-    yield "|---|---|---|"
-    for arm in (FLEET, ALONE, TORCHFT, arms.TORCHFT_SLOW_LINK):
+    yield from header("Arm", "Trials", "Best settings")
+    for arm in tuned:
         with suppress(NotRun):
-            best, trials = comparison.search(arm)
-            settings = ", ".join(
-                f"{key.removeprefix('semi_sync.')} = {value:g}" for key, value in best.items()
-            )
-            yield f"| {arm.name} | {trials} | {settings} |"
-
-
-def plot(comparison: Comparison, path: Path) -> None:
-    """Draw the real trainers' held-out loss against time. Raises NotRun."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(7.5, 3.2), layout="constrained")
-    panel = figure.subplots()
-    unit, target = comparison.end_point(REAL, FLEET, STEPS)
-    names = {
-        FLEET: "Three islands, this package",
-        TORCHFT: "Three islands, TorchFT",
-        ALONE: "The fastest island alone",
-    }
-    for color, (arm, name) in enumerate(names.items()):
-        lengths = [STEPS] if arm == FLEET else comparison.bracket(REAL, FLEET, STEPS, arm)
-        for length in lengths:
-            curves = [np.array(outcome["curve"]).T for outcome in comparison.outcomes(REAL, arm, length)]
-            times = np.mean([time for time, _ in curves], axis=0) / unit
-            losses = np.mean([loss for _, loss in curves], axis=0)
-            panel.plot(
-                times, losses, f"C{color}-o", markevery=[-1], label=name if length == lengths[0] else None
-            )
-        if arm != FLEET:
-            ratio = comparison.ratio(REAL, FLEET, STEPS, arm).mean
-            panel.plot(ratio, target, f"C{color}|", markersize=12)
-            panel.annotate(
-                f"{ratio:.2f} times as long", (ratio, target), (0, -20 - 12 * (color - 1)),
-                textcoords="offset points", ha="center", color=f"C{color}",
-            )  # fmt: skip
-    panel.axhline(target, color="k", linestyle=":", linewidth=1)
-    panel.set(xlabel="Time, relative to this package's run", ylabel="Held-out loss")
-    panel.set(xlim=(0, None), ylim=(target - 0.15, target + 0.6))
-    panel.legend(frameon=False)
-    panel.grid(alpha=0.3)
-    figure.savefig(path, dpi=130)
+            best, trials = search(arm)
+            if trials:
+                settings = (f"{key.removeprefix('semi_sync.')} = {value}" for key, value in best.items())
+                yield row(arm.name, trials, ", ".join(settings))

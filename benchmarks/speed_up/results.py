@@ -5,18 +5,18 @@ import json
 import sys
 import tomllib
 from collections.abc import Callable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from benchmarks.speed_up.arms import Run
+from torchtitan_diloco.errors import UserError
 
-BASE = Path(__file__).with_name("base.toml")
 PUBLISHED = Path(__file__).parents[1] / "results" / "speed_up.jsonl"
 VIRTUAL, REAL = "virtual clock", "real trainers"
 
 Outcome = dict[str, Any]
-"""A run's held-out ``loss`` and its ``time`` in steps of the fastest island. Real trainers add more."""
+"""A run's held-out ``loss``, and the other fields that the README beside this file lists."""
 
 
 class NotRun(Exception):
@@ -27,16 +27,38 @@ class Results:
     """Looks a run up in the file at ``path``, and otherwise trains it with one of ``engines`` and appends it."""
 
     def __init__(self, path: Path, engines: Mapping[str, Callable[[Run], Outcome]]) -> None:
+        """Raises UserError if the file is unusable, before a run is trained in vain."""
         self._path = path
         self._engines = engines
-        self._stored: dict[tuple[str, str], Outcome] = {}
+        if not (engines or path.exists()):
+            raise UserError(f"--results: {path} does not exist; --help has the command that creates it")
+        try:
+            if engines:
+                path.open("a").close()
+            self._stored = self._read()
+        except OSError as error:
+            raise UserError(f"--results: cannot open {path} ({error.strerror}); give another file") from None
+
+    def _read(self) -> dict[tuple[str, str], Outcome]:
+        stored = {}
+        for number, text in enumerate(self._path.read_bytes().splitlines(keepends=True), start=1):
+            try:
+                if not text.endswith(b"\n"):  # the next run would be appended to this line
+                    raise ValueError
+                if text.strip():
+                    line = json.loads(text)
+                    stored[line["engine"], line["inputs"]] = line
+            except (ValueError, KeyError, TypeError):
+                raise UserError(
+                    f"--results: line {number} of {self._path} is not a run's JSON and a line break; mend or delete it"
+                ) from None
+        return stored
 
     def outcome(self, engine: str, run: Run) -> Outcome:
         """Raises NotRun."""
         inputs = _digest(run)
-        if (engine, inputs) not in self._stored and self._path.exists():
-            lines = map(json.loads, self._path.read_text().splitlines())
-            self._stored = {(line["engine"], line["inputs"]): line for line in lines}
+        if (engine, inputs) not in self._stored:
+            self._stored = self._read()  # another process may have added it
         if (engine, inputs) not in self._stored:
             if engine not in self._engines:
                 raise NotRun
@@ -50,9 +72,7 @@ class Results:
 
 
 def _digest(run: Run) -> str:
-    """Identify the run with its configuration, so that a change to base.toml or the recipe outdates it."""
-    base = tomllib.loads(BASE.read_text())
-    if base["data"].get("held_out_from") == "end":  # the only placement when the published runs were made
-        del base["data"]["held_out_from"]
-    inputs = [asdict(run), run.island_settings(0), base]
+    """Identify the run by everything but its arm's name, so that a change to the model's file outdates it."""
+    unnamed = replace(run, arm=replace(run.arm, name=""))
+    inputs = [asdict(unnamed), run.island_settings(0), tomllib.loads(run.arm.model.path.read_text())]
     return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:16]

@@ -1,8 +1,71 @@
-"""The search that tunes every arm."""
+"""The search that tunes every arm, and the settings that it may try."""
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
 
-Point = dict[str, float]
+from benchmarks.speed_up import arms
+from benchmarks.speed_up.arms import ADAPTIVE, MOMENTUM, OUTER_RATE, RATE, STEPS, SYNC_EVERY, Arm
+
+Point = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Search:
+    """The arguments of `climb`. Without ``trials``, the first start is the result.
+
+    Attributes:
+        steps: The length of a trial. For the larger model, that is about half the length at which the arm is compared.
+        after: The arm whose best settings fill in what the ``starts`` lack.
+        rates: The inner rates to search again at each length, if any.
+    """
+
+    starts: Sequence[Point] = ({},)
+    ladders: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    trials: int = 0
+    steps: int = STEPS // 2
+    after: Arm | None = None
+    rates: Sequence[float] = ()
+
+
+ALONE_STEPS = 4260
+OUTER_STEP = {OUTER_RATE: 0.8, MOMENTUM: 0.3}
+START = {RATE: 0.004, SYNC_EVERY: 20} | OUTER_STEP
+MUON = {"optimizer.name": "Muon"}
+OUTER_LADDERS = {MOMENTUM: (0.0, 0.3, 0.5, 0.7, 0.8, 0.9), OUTER_RATE: (0.4, 0.6, 0.8, 1.0, 1.3, 1.7)}
+LADDERS = {RATE: (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016), SYNC_EVERY: (20, 60, 120)} | OUTER_LADDERS
+"""The link cannot carry an H much below 20."""
+ALONE_LADDERS = LADDERS | {SYNC_EVERY: (10, 20, 60, 120)}
+SMALL_RATES = (0.002, 0.0028, 0.004, 0.0056, 0.008, 0.011, 0.016)
+TORCHFT_START = {RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.7}
+TORCHFT_START |= {"fragments": 20, "turn": 6, "hidden": 1.0, "alpha": 0.5}
+TORCHFT_LADDERS = {
+    "turn": (6, 12, 18, 30),
+    MOMENTUM: OUTER_LADDERS[MOMENTUM],
+    RATE: SMALL_RATES,
+    OUTER_RATE: OUTER_LADDERS[OUTER_RATE],
+    "alpha": (0.0, 0.25, 0.5, 0.75),
+    "fragments": (5, 10, 20, 40),
+    "hidden": (0.0, 0.5, 1.0),
+}
+"""`TorchFTSchedule` explains the keys without a dot."""
+
+SEARCHES = {
+    arms.FLEET: Search([START], LADDERS, trials=10),
+    arms.ALONE: Search([START, {RATE: START[RATE]}], ALONE_LADDERS, trials=10, steps=ALONE_STEPS),
+    arms.FAST_FLEET: Search(after=arms.FLEET),
+    arms.UNTUNED_FLEET: Search([{SYNC_EVERY: 60} | OUTER_STEP], after=arms.FLEET),
+    arms.FIXED_STEP_FLEET: Search(
+        [{ADAPTIVE: False, MOMENTUM: 0.7}], OUTER_LADDERS, trials=5, after=arms.FLEET
+    ),
+    arms.MUON_FLEET: Search([MUON], LADDERS, trials=3, after=arms.FLEET),
+    arms.MUON_ALONE: Search([MUON], LADDERS, trials=3, steps=ALONE_STEPS, after=arms.ALONE),
+    arms.MUON_FAST_FLEET: Search(after=arms.MUON_FLEET),
+    arms.SMALL_FLEET: Search(
+        [{RATE: 0.0056} | OUTER_STEP], {RATE: SMALL_RATES} | OUTER_LADDERS, trials=20, steps=STEPS
+    ),
+    arms.TORCHFT: Search([TORCHFT_START], TORCHFT_LADDERS, trials=20, steps=8460, rates=SMALL_RATES),
+}
 
 
 def climb(

@@ -2,7 +2,7 @@
 
 import math
 import tempfile
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -12,79 +12,81 @@ from typing import Any
 import torch
 from torchft.local_sgd import DiLoCo
 
+from benchmarks.harness.events import events
 from benchmarks.harness.virtual_clock import VirtualClock
 from benchmarks.harness.virtual_network import Route
 from benchmarks.harness.virtual_sites import Site, virtual_network
-from benchmarks.speed_up.arms import Jobs, Run, allocated, queue_calendar
-from benchmarks.speed_up.learner import Learner, Weights, held_out_loss
+from benchmarks.speed_up.arms import Run
+from benchmarks.speed_up.compiled_step import precision
+from benchmarks.speed_up.learner import Learner
+from benchmarks.speed_up.results import Outcome
 from benchmarks.speed_up.torchft_fragments import anchors, row_fragments
+from benchmarks.speed_up.workloads import Weights, batches, held_out_loss
 from torchtitan_diloco.config.schema.diloco import IslandConfig
 
-SPARE = 0.98
-"""The part of a calendar's possible tokens that is set as the budget, so that the run ends within the calendar."""
 LEASE_STEPS = 30.0
 """The hub's heartbeat timeout. No island fails, so a long one only saves the work of simulating heartbeats."""
 
 
-def train(run: Run) -> dict[str, Any]:
-    """Return the run's final held-out ``loss``, and the ``time`` that it took in steps of the fastest island."""
-    learners = [Learner(run, island) for island in range(len(run.arm.slowdowns))]
+def train(run: Run) -> Outcome:
+    """Return the run's final held-out ``loss``, the ``time`` that it took in steps of the fastest island, and its counts."""
+    model = run.arm.model
+    unread = iter(batches(model, run.seed))
+    learners = [Learner(run, island, unread) for island in range(len(run.arm.slowdowns))]
     if run.arm.method == "torchft":
-        weights, time = _with_torchft(run, learners)
+        weights, outcome = _with_torchft(run, learners)
     elif learners[0].config.semi_sync.traits.standalone:
         for step in range(1, run.steps + 1):
             learners[0].train(step)
-        weights, time = learners[0].weights, run.steps
+        weights = learners[0].weights
+        outcome = {"time": run.steps}
     else:
-        weights, time = _through_hub(run, learners)
-    return {"loss": held_out_loss(weights), "time": run.steps if run.arm.method == "alone" else time}
+        weights, outcome = _through_hub(run, learners)
+    return {"loss": held_out_loss(model, weights), "precision": precision(model)} | outcome
 
 
-def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, float]:
-    """Return the hub's final anchors, and the first island's time in jobs until the last slot."""
-    arm = run.arm
-    config = learners[0].config
-    calendar: Sequence[Jobs] = [[(0, 10 * run.steps)]] * len(learners)
-    budget = None
-    if arm.queued:
-        calendar = queue_calendar(run.steps)
-        step_tokens = config.training.local_batch_size * config.training.seq_len
-        budget = int(SPARE * arm.compute * run.steps * step_tokens)
-    one_way = arm.link.exchange_steps / 2 if arm.method == "ours" else 0.0
-    finished = []
-
-    def run_jobs(site: Site, jobs: Jobs) -> None:
-        for begin, end in jobs:
-            clock.sleep(max(0.0, begin - clock.now))
-            if clock.now < end and site.run_job(end - clock.now) == "done":
-                finished.append(clock.now)
-                break
-
+def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcome]:
+    """Return the hub's final anchors, the time until the last island has ended, and the counts."""
+    link = run.arm.link
+    sites = []
     with virtual_network(LEASE_STEPS) as network, tempfile.TemporaryDirectory() as folder:
-        clock = network.clock
+        one_way = 0.0  # a lone island's hub is at its own site
+        if run.arm.method == "ours":
+            network.hub_link_s = link.hub_steps
+            one_way = link.exchange_steps / 2 - link.hub_steps
         for island, learner in enumerate(learners):
-            site = Site(
+            learner.site = Site(
                 network,
-                config.semi_sync,
+                learner.config.semi_sync,
                 run.steps,
                 IslandConfig(id=island),
                 learner,
                 Path(folder),
-                step_s=arm.slowdowns[island],
+                step_s=run.arm.slowdowns[island],
                 route=Route(one_way, one_way),
                 save_every=10**9,
-                tokens=budget,
             )
-            learner.position = lambda step, site=site: site.method.schedule_step(step - 1) + 1
-            clock.spawn(partial(run_jobs, site, calendar[island]))
-        clock.run(10 * run.steps, lambda: finished)
-    if not finished:
-        raise TimeoutError(f"{arm.name}: the run has not ended; its hub is at slot {network.hub.state.slot}")
+            sites.append(learner.site)
+            network.clock.spawn(learner.site.run_job)
+        network.clock.run(2 * run.steps, lambda: all(site.done for site in sites))
+        comparisons = [event for island in Path(folder).iterdir() for event in events(island, "comparison")]
+    if not all(site.done for site in sites):
+        raise TimeoutError(
+            f"{run.arm.name}: the run has not ended; its hub is at slot {network.hub.state.slot}"
+        )
     weights = {name: torch.empty_like(tensor) for name, tensor in learners[0].weights.items()}
-    for fragment, state in zip(site.method.fragments, network.hub.state.states, strict=True):
+    for fragment, state in zip(sites[0].method.fragments, network.hub.state.states, strict=True):
         for piece, values in fragment.views(state.anchor):
             weights[piece.spec.name][piece.start : piece.stop] = values
-    return weights, allocated(calendar[0], until=finished[0])
+    accounts = [site.method.token_account.counts() for site in sites]
+    return weights, {
+        "time": round(network.clock.now, 1),
+        "slots_by_deltas": Counter(str(len(record.participants)) for record in network.store.journal),
+        "trained": sum(account.trained for account in accounts),
+        "merged": sum(account.merged for account in accounts),
+        "lost": sum((Counter(account.lost) for account in accounts), Counter()),
+        "comparisons": Counter(event["state"] for event in comparisons),
+    }
 
 
 class AllReduce:
@@ -135,7 +137,7 @@ def _manager(all_reduces: dict[int, AllReduce]) -> Any:
     )
 
 
-def _with_torchft(run: Run, learners: Sequence[Learner]) -> tuple[Weights, float]:
+def _with_torchft(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcome]:
     """Return TorchFT's final global parameters, and its time."""
     clock = VirtualClock(lambda: None)
     all_reduces = defaultdict(partial(AllReduce, clock, len(learners), run.schedule.all_reduce_steps))
@@ -152,7 +154,7 @@ def _with_torchft(run: Run, learners: Sequence[Learner]) -> tuple[Weights, float
         ]
         options = {"fragment_sync_delay": sync.overlap, "fragment_update_alpha": sync.mix_alpha}
         with DiLoCo(
-            _manager(all_reduces), fragments, learner.optimizer, outer, sync.sync_every, **options
+            _manager(all_reduces), fragments, learner.replica.optimizers[0], outer, sync.sync_every, **options
         ) as diloco:
             for step in range(1, learner.config.training.steps + 1):
                 clock.sleep(slowdown)
@@ -162,4 +164,4 @@ def _with_torchft(run: Run, learners: Sequence[Learner]) -> tuple[Weights, float
     for learner, slowdown in zip(learners, run.arm.slowdowns, strict=True):
         clock.spawn(partial(run_island, learner, slowdown))
     clock.run(10 * run.steps, lambda: len(results) == len(learners))
-    return results[0], clock.now
+    return results[0], {"time": clock.now}

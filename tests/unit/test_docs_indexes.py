@@ -21,7 +21,9 @@ def test_every_reference_page_belongs_to_a_guide():
 
 def test_the_index_lists_every_benchmark():
     modules = {path.stem for path in BENCHMARKS.glob("*.py")}
-    packages = {path.parent.name for path in BENCHMARKS.glob("*/__init__.py")}
+    packages = {
+        ".".join(path.parent.relative_to(BENCHMARKS).parts) for path in BENCHMARKS.glob("*/**/__init__.py")
+    }
     programs = {
         f"{path.parent.name}.{path.stem}"
         for path in BENCHMARKS.glob("*/[!_]*.py")
