@@ -1,5 +1,7 @@
 """Islands receive a new epoch at different times; late messages and those of departed members are ignored."""
 
+from dataclasses import replace
+
 import torch
 
 from tests.exhaustive.exchange.simulation import founded, fragments_of
@@ -110,3 +112,13 @@ def test_a_try_that_broke_for_another_member_counts_once_though_the_next_epoch_w
             assert protocol.receive(MEMBERS[1], Confirm(before[1], 0, None, "connection reset")) == []
     (finished,) = broken(protocol)
     assert isinstance(finished, Finished) and finished.outcome.status == "failed"
+
+
+def test_an_island_that_withdraws_two_slots_does_not_claim_to_be_past_the_first() -> None:
+    """Its peer would wait for a newer state that nobody has."""
+    protocol = in_its_bulk()
+    first = protocol.offers[0]
+    protocol.offer(replace(header(0), slot=1), first.payload, first.outer_step)
+    protocol.withdraw()
+    protocol.enter(SECOND)
+    assert protocol.receive(MEMBERS[1], Announce("second", 0, 2, 0, header(1))) == []

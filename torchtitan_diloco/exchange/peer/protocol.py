@@ -425,7 +425,8 @@ class SlotProtocol:
 
     def _finish(self, outcome: Outcome) -> list[Effect]:
         del self.offers[outcome.slot]
-        if outcome.status == "behind":
+        # If the floor passed a withdrawn slot, peers would take it for committed, and wait for this island's state.
+        if outcome.status in ("behind", "withdrawn"):
             self.behind.add(outcome.slot)
         is_settled = outcome.status in ("committed", "failed")
         next_slot = max(self.floor, outcome.slot + 1) if is_settled else outcome.slot
