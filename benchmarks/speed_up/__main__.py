@@ -36,12 +36,16 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         type=int,
         nargs="+",
         choices=range(len(report.CASES)),
-        help="only these rows of the first table, counted from 0",
+        help="only these rows of the first table: "
+        + "; ".join(f"{row} = {case.fleet.name}" for row, case in enumerate(report.CASES)),
     )
     parser.add_argument(
         "--pace", type=float, default=0.25, help="seconds per step of the fastest real island"
     )
-    return parser.parse_args(argv)
+    options = parser.parse_args(argv)
+    if not 0 < options.pace <= 60:
+        parser.error("--pace: give more than 0 and at most 60 seconds")
+    return options
 
 
 def engines(options: argparse.Namespace) -> dict:
@@ -69,9 +73,9 @@ def main(argv: Sequence[str]) -> int:
     try:
         training = Comparison(Results(options.results, engines(options)))
         stored = Comparison(Results(options.results, {}))
-        print(*report.table(training if options.train == "virtual" else stored, cases), sep="\n")
-        print("", *report.torchft_table(training if options.train == "real" else stored), sep="\n")
-        print("", *report.settings_table(SEARCHES, stored.search), sep="\n")
+        speed_ups = report.table(training if options.train == "virtual" else stored, cases)
+        torchft = report.torchft_table(training if options.train == "real" else stored)
+        print(report.printed(speed_ups, torchft, report.settings_table(SEARCHES, stored.search)))
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2

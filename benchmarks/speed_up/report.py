@@ -35,6 +35,16 @@ def header(*titles: str) -> list[str]:
     return [row(*titles), "|---" * len(titles) + "|"]
 
 
+def printed(*tables: Iterable[str]) -> str:
+    """Join the tables for the terminal, and explain those without a row."""
+    blocks = []
+    for lines in map(list, tables):
+        if len(lines) == len(header()):
+            lines.append("(No row has all of its runs in the results file. --help says how to train them.)")
+        blocks.append("\n".join(lines))
+    return "\n\n".join(blocks)
+
+
 def deltas_per_slot(outcomes: Iterable[Outcome]) -> float:
     slots = sum((Counter(outcome["slots_by_deltas"]) for outcome in outcomes), Counter())
     return sum(int(deltas) * count for deltas, count in slots.items()) / slots.total()

@@ -47,7 +47,7 @@ class Results:
                     raise ValueError
                 if text.strip():
                     line = json.loads(text)
-                    stored[line["engine"], line["inputs"]] = line
+                    stored[line["engine"], line["inputs"]] = line | {"loss": float(line["loss"])}
             except (ValueError, KeyError, TypeError):
                 raise UserError(
                     f"--results: line {number} of {self._path} is not a run's JSON and a line break; mend or delete it"

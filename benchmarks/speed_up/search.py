@@ -35,7 +35,7 @@ MUON = {"optimizer.name": "Muon"}
 OUTER_LADDERS = {MOMENTUM: (0.0, 0.3, 0.5, 0.7, 0.8, 0.9), OUTER_RATE: (0.4, 0.6, 0.8, 1.0, 1.3, 1.7)}
 LADDERS = {RATE: (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016), SYNC_EVERY: (20, 60, 120)} | OUTER_LADDERS
 """The link cannot carry an H much below 20."""
-ALONE_LADDERS = LADDERS | {SYNC_EVERY: (10, 20, 60, 120)}
+ALONE_LADDERS = LADDERS | {SYNC_EVERY: (10, 20, 60, 120, 240, 480)}
 SMALL_RATES = (0.002, 0.0028, 0.004, 0.0056, 0.008, 0.011, 0.016)
 TORCHFT_START = {RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.7}
 TORCHFT_START |= {"fragments": 20, "turn": 6, "hidden": 1.0, "alpha": 0.5}
@@ -51,8 +51,8 @@ TORCHFT_LADDERS = {
 """`TorchFTSchedule` explains the keys without a dot."""
 
 SEARCHES = {
-    arms.FLEET: Search([START], LADDERS, trials=10),
-    arms.ALONE: Search([START, {RATE: START[RATE]}], ALONE_LADDERS, trials=10, steps=ALONE_STEPS),
+    arms.FLEET: Search([START], LADDERS, trials=12),
+    arms.ALONE: Search([START, {RATE: START[RATE]}], ALONE_LADDERS, trials=12, steps=ALONE_STEPS),
     arms.FAST_FLEET: Search(after=arms.FLEET),
     arms.UNTUNED_FLEET: Search([{SYNC_EVERY: 60} | OUTER_STEP], after=arms.FLEET),
     arms.FIXED_STEP_FLEET: Search(

@@ -98,7 +98,7 @@ def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "text", [b"[1]\n", b'{"engine": "virt\n', b"\xff\n", b'{"engine": "", "inputs": ""}']
+    "text", [b"[1]\n", b'{"engine": "virt\n', b"\xff\n", b'{"engine": "", "inputs": "", "loss": 1}']
 )
 def test_a_damaged_results_file_is_refused_and_kept(tmp_path, capsys, text):
     path = tmp_path / "runs.jsonl"

@@ -19,7 +19,7 @@ from pathlib import Path
 from benchmarks.speed_up.arms import SMALL
 from benchmarks.speed_up.campaign import comparison, report
 from benchmarks.speed_up.campaign.arms import SEARCHES
-from benchmarks.speed_up.report import settings_table
+from benchmarks.speed_up.report import printed, settings_table
 from benchmarks.speed_up.results import REAL, NotRun, Results
 from torchtitan_diloco.errors import UserError
 
@@ -83,7 +83,7 @@ def main(argv: Sequence[str]) -> int:
             train(options)
         stored = Results(options.results, {})
         settings = settings_table(SEARCHES, partial(comparison.search, stored))
-        print(*report.summary(stored), "", *report.by_week(stored), "", *settings, sep="\n")
+        print(printed(report.summary(stored), report.by_week(stored), settings))
         if options.plot:
             plot(stored, options.plot)
     except UserError as error:

@@ -21,11 +21,8 @@ from benchmarks.speed_up.search import Point, climb
 
 RESULTS = PUBLISHED.with_name("speed_up_campaign.jsonl")
 TRIAL_SHARE = 0.85
-SHARES = {HUB: 0.89, LIGHTHOUSE: 0.88, STOCK: 0.91, ALONE: 0.94}
-"""The share of its calendar that each arm's trials could use, so that a schedule ends about when its week does.
-
-The Lighthouse's trials used 0.82. A crash just after a peer had left made two sites wait, which explains 0.06.
-"""
+SHARES = {HUB: 0.89, LIGHTHOUSE: 0.82, STOCK: 0.91, ALONE: 0.94}
+"""The share of its calendar that each arm's trials could use, so that a schedule ends about when its week does."""
 
 
 def search(results: Results, arm: Arm) -> tuple[Point, int]:
