@@ -203,7 +203,7 @@ def test_real_trainers_agree_with_the_virtual_clock(arm):
     """They read different batches, which moves the loss of so short a run by a few hundredths."""
     from benchmarks.speed_up import real, virtual
 
-    run = Run(arm, 600, 1, SEARCHES[arm.method].starts[-1])
+    run = Run(arm, 600, 1, SEARCHES[arm].starts[-1])
     simulated = virtual.train(run)
     measured = real.train(run, pace_s=0.25)
     assert measured["loss"] == pytest.approx(simulated["loss"], abs=0.08)
