@@ -40,7 +40,7 @@ def _require_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
 
 
 class Run:
-    """A run on this machine's disks, whoever started it. Each method reads the files anew, so training may go on.
+    """A run on this machine's disks, whoever started it. Each method rereads the files, so training may continue.
 
     Args:
         path: The run's folder or TOML file. For ``evaluate`` and ``export``, the folder of a hub or milestone works too.

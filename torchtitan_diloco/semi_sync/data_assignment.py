@@ -26,7 +26,7 @@ class Sharing(Enum):
     """How the islands divide the samples."""
 
     ROTATING_SHARDS = auto()
-    """Every committed slot assigns the shards anew. This needs one fragment and no overlap."""
+    """Every committed slot reassigns the shards. This needs one fragment and no overlap."""
     PERMANENT_SHARDS = auto()
     """A shard stays with its island, even while that island is absent."""
     LEASES = auto()

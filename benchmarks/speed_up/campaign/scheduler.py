@@ -90,7 +90,7 @@ class Site:
         program = jobs.our_job
         if self._run.arm == STOCK:
             program = jobs.stock_job
-            # The loader's position is not restored, so each start shuffles anew.
+            # The loader's position is not restored, so each start reshuffles the text.
             words += ["--data.seed", str(10_000 * self._run.seed + 1000 * self.number + self.starts)]
             self._fetch_checkpoint(sites)
         self.process = self._launch(partial(program, words, self.probe))

@@ -114,7 +114,7 @@ class Connection:
         return Deadline(self.patience_s, lambda: self.last_progress)
 
     def mark_alive(self) -> None:
-        """Record a sign of life. Heartbeats carry its age, and the hub drops the island at ``hub.hang_timeout_s``."""
+        """Record loop activity. Heartbeats carry its age, and the hub drops the island at ``hub.hang_timeout_s``."""
         self.last_alive = time.monotonic()
 
     def show(self, waiting: Waiting | None) -> None:

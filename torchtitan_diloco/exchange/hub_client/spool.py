@@ -581,7 +581,7 @@ class SpoolLink:
 
     def _take_note(self, note: HubNote) -> None:
         read = set(note.read)
-        # The mirror copies an intact original again by itself. Only a damaged one must be written anew.
+        # The mirror copies an intact original again by itself. Only a damaged one must be rewritten.
         refused = {n for n in note.refused if not self._outbox.intact(n)}
         self._outbox.collect(self._member.island, read)
         for name in map(Name.parse, refused):

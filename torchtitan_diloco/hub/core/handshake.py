@@ -57,7 +57,7 @@ class Handshake:
         if generation_of(hello.state) < self._generation:
             if not hello.follows_rollbacks:
                 raise RequestError("unseated", UPGRADE)
-            # A rejoin in the background would keep the discarded weights. The error makes the island join anew.
+            # A rejoin in the background would keep the discarded weights. The error makes the island join again.
             if hello.rejoins:
                 self.require_generation(generation_of(hello.state))
             entry.step = 0
