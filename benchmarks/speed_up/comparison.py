@@ -61,8 +61,7 @@ class Comparison:
 
     def _climb(self, arm: Arm, steps: int, starts: Sequence[Point], ladders: Mapping) -> tuple[Point, int]:
         def loss(point: Point) -> float:
-            value = self._results.outcome(VIRTUAL, Run(arm, steps, TUNING_SEED, point))["loss"]
-            return value if math.isfinite(value) else math.inf
+            return self._results.outcome(VIRTUAL, Run(arm, steps, TUNING_SEED, point))["loss"]
 
         return climb(starts, ladders, SEARCHES[arm].trials, loss)
 

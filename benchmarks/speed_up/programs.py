@@ -47,7 +47,7 @@ class Probe:
                 time.sleep(0.005)
             self._zero = time.monotonic()
 
-    def before_rest(self, step: int, began: float, weights: Callable[[], Weights]) -> None:
+    def before_rest(self, began: float, weights: Callable[[], Weights]) -> None:
         """Record a step that has been computed."""
         self._paced_s += self.pace_s
         self._overrun_s += max(0.0, time.monotonic() - began - self.pace_s)
@@ -125,7 +125,7 @@ def our_island(words: list[str], probe: Probe) -> None:
         probe.await_start()
 
     def before_rest(_: StepInjector, began: float, __: Any) -> None:
-        probe.before_rest(trainers[0].step, began, partial(_global_weights, trainers[0]))
+        probe.before_rest(began, partial(_global_weights, trainers[0]))
 
     def before_close(trainer: DiLoCoTrainer) -> None:
         if trainer.finished:
@@ -147,7 +147,7 @@ def torchft_island(words: list[str], probe: Probe) -> None:
         return anchors(own_weights(trainer.model_parts[0]), trainer.fragments)
 
     def before_rest(trainer: island.PacedTrainer, *_: Any) -> None:
-        probe.before_rest(trainer.step, trainer._began, partial(global_weights, trainer))
+        probe.before_rest(trainer._began, partial(global_weights, trainer))
 
     def before_close(trainer: island.PacedTrainer) -> None:
         if trainer.step == probe.steps:

@@ -1,5 +1,6 @@
 """The search that tunes every arm, and the settings that it may try."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -78,8 +79,13 @@ def climb(
 
     Keys that the best start lacks are left out. Returns the best of at most ``trials`` points, and how many were tried.
     """
+
+    def score(point: Point) -> float:
+        value = loss(point)
+        return value if math.isfinite(value) else math.inf  # a diverged run is the worst
+
     tried = list(starts)
-    best = min(tried, key=loss)
+    best = min(tried, key=score)
     while True:
         before = best
         for key in (key for key in ladders if key in best):
@@ -89,7 +95,7 @@ def climb(
                     if point in tried or len(tried) == trials:
                         break
                     tried.append(point)
-                    if not loss(point) < loss(best):
+                    if not score(point) < score(best):
                         break
                     best = point
         if best == before:

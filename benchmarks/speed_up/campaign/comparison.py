@@ -1,6 +1,5 @@
 """Tune each arm on one calendar, and run it on three others."""
 
-import math
 from collections.abc import Sequence
 
 from benchmarks.speed_up.arms import Arm
@@ -31,8 +30,7 @@ def search(results: Results, arm: Arm) -> tuple[Point, int]:
 
     def loss(point: Point) -> float:
         trial = Campaign(arm, options.steps, TUNING_SEED, point | {SHARE: TRIAL_SHARE})
-        value = results.outcome(REAL, trial)["loss"]
-        return value if math.isfinite(value) else math.inf
+        return results.outcome(REAL, trial)["loss"]
 
     return climb(options.starts, options.ladders, options.trials, loss)
 

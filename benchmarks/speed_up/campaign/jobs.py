@@ -39,7 +39,7 @@ class JobProbe:
     def await_start(self) -> None:
         """Do not wait, because a job's start-up counts."""
 
-    def before_rest(self, step: int, began: float, weights: Callable[[], programs.Weights]) -> None:
+    def before_rest(self, began: float, weights: Callable[[], programs.Weights]) -> None:
         with suppress(FileNotFoundError):
             hour = (self.folder / REQUEST).read_text()
             (self.folder / REQUEST).unlink()
@@ -67,7 +67,7 @@ def stock_job(words: list[str], probe: JobProbe) -> None:
     from benchmarks import torchft_island as island
 
     def before_rest(trainer: island.PacedTrainer, *_: Any) -> None:
-        probe.before_rest(trainer.step, trainer._began, partial(programs.own_weights, trainer.model_parts[0]))
+        probe.before_rest(trainer._began, partial(programs.own_weights, trainer.model_parts[0]))
 
     # The machine's host name is unreachable from a network namespace.
     torchft.Manager = partial(torchft.Manager, hostname=os.environ["MASTER_ADDR"])
