@@ -103,12 +103,11 @@ RECIPE_SPEEDS = (1.0, 3.17, 5.17)
 """JUPITER, Leonardo and LUMI, as `plan` predicts them."""
 ALONE = Arm("alone", "alone")
 FLEET = Arm("the recipe's speeds", "ours", RECIPE_SPEEDS)
-FAST_FLEET = Arm("three speeds", "ours", THREE_SPEEDS)
 UNTUNED_FLEET = replace(FLEET, name="the recipe's speeds, untuned outer loop")
 FIXED_STEP_FLEET = replace(FLEET, name="the recipe's speeds, fixed outer step")
 MUON_ALONE = replace(ALONE, name="alone, Muon")
 MUON_FLEET = replace(FLEET, name="the recipe's speeds, Muon")
-MUON_FAST_FLEET = replace(FAST_FLEET, name="three speeds, Muon")
+MUON_FAST_FLEET = Arm("three speeds, Muon", "ours", THREE_SPEEDS)
 SMALL_FLEET = Arm("small model, three speeds", "ours", THREE_SPEEDS, RECIPE_LINK, SMALL)
 TORCHFT = replace(SMALL_FLEET, name="small model, idealized TorchFT", method="torchft")
 

@@ -18,12 +18,11 @@ class Case(NamedTuple):
 
 
 CASES = [
-    Case(arms.FAST_FLEET),
+    Case(arms.MUON_FAST_FLEET, arms.MUON_ALONE),
+    Case(arms.MUON_FLEET, arms.MUON_ALONE),
     Case(arms.FLEET),
     Case(arms.UNTUNED_FLEET),
     Case(arms.FIXED_STEP_FLEET),
-    Case(arms.MUON_FAST_FLEET, arms.MUON_ALONE),
-    Case(arms.MUON_FLEET, arms.MUON_ALONE),
 ]
 
 

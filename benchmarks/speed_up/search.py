@@ -54,13 +54,12 @@ TORCHFT_LADDERS = {
 SEARCHES = {
     arms.FLEET: Search([START], LADDERS, trials=12),
     arms.ALONE: Search([START, {RATE: START[RATE]}], ALONE_LADDERS, trials=12, steps=ALONE_STEPS),
-    arms.FAST_FLEET: Search(after=arms.FLEET),
     arms.UNTUNED_FLEET: Search([{SYNC_EVERY: 60} | OUTER_STEP], after=arms.FLEET),
     arms.FIXED_STEP_FLEET: Search(
         [{ADAPTIVE: False, MOMENTUM: 0.7}], OUTER_LADDERS, trials=5, after=arms.FLEET
     ),
-    arms.MUON_FLEET: Search([MUON], LADDERS, trials=3, after=arms.FLEET),
-    arms.MUON_ALONE: Search([MUON], LADDERS, trials=3, steps=ALONE_STEPS, after=arms.ALONE),
+    arms.MUON_FLEET: Search([MUON], LADDERS, trials=6, after=arms.FLEET),
+    arms.MUON_ALONE: Search([MUON], ALONE_LADDERS, trials=6, steps=ALONE_STEPS, after=arms.ALONE),
     arms.MUON_FAST_FLEET: Search(after=arms.MUON_FLEET),
     arms.SMALL_FLEET: Search(
         [{RATE: 0.0056} | OUTER_STEP], {RATE: SMALL_RATES} | OUTER_LADDERS, trials=20, steps=STEPS

@@ -117,8 +117,7 @@ def test_an_arm_inherits_the_settings_that_it_does_not_change(tmp_path):
     comparison = Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: Modelled()}))
     tuned = comparison.search(FLEET)[0]
     assert tuned[RATE] == 0.008
-    assert comparison.search(arms.FAST_FLEET) == (tuned, 0)
-    assert comparison.search(arms.MUON_FLEET)[0] == tuned | {"optimizer.name": "Muon"}
+    assert comparison.search(arms.MUON_FAST_FLEET) == (tuned | {"optimizer.name": "Muon"}, 0)
 
 
 def test_the_fleet_has_the_method_of_the_recipe():
