@@ -1,6 +1,6 @@
 """The inner steps of all islands, as one batched computation."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -40,6 +40,23 @@ def _orthogonalized(stack: torch.Tensor) -> torch.Tensor:
     return x.mT if is_tall else x
 
 
+def parameter_groups(
+    config: RunConfig, weights: Mapping[str, torch.Tensor], *, is_stacked: bool
+) -> dict[str, dict[str, Any]]:
+    """Return the trainer's parameter group for each optimizer. Stacked weights have a first dimension for the islands."""
+    options = config.optimizer
+    group = {
+        "params": list(weights.values()),
+        "param_names": list(weights),
+        "lr": options.lr,
+        "betas": (options.beta1, options.beta2),
+        "eps": options.eps,
+        "weight_decay": options.weight_decay,
+    }
+    dimensions = {name: weight.ndim - is_stacked for name, weight in weights.items()}
+    return split_group(group, dimensions) if options.name == "Muon" else {"AdamW": group}
+
+
 class InnerLoop:
     """Train one replica per island of ``data`` [steps, islands, samples, ...], with the trainer's optimizer groups."""
 
@@ -55,16 +72,7 @@ class InnerLoop:
         """Per island and step."""
         for stack, grad in zip(model.stacked.values(), model.grads, strict=True):
             stack.grad = grad
-        group = {
-            "params": list(model.stacked.values()),
-            "param_names": list(model.stacked),
-            "lr": options.lr,
-            "betas": (options.beta1, options.beta2),
-            "eps": options.eps,
-            "weight_decay": options.weight_decay,
-        }
-        dimensions = {name: stack.ndim - 1 for name, stack in model.stacked.items()}
-        groups = split_group(group, dimensions) if options.name == "Muon" else {"AdamW": group}
+        groups = parameter_groups(config, model.stacked, is_stacked=True)
         self.adamw = torch.optim.AdamW([groups["AdamW"]], fused=True)
         self.optimizers: list[torch.optim.Optimizer] = [self.adamw]
         if "Muon" in groups:

@@ -7,12 +7,12 @@ import torch
 from torch import nn
 
 from benchmarks.harness.virtual_sites import Site
+from benchmarks.quality_study.inner_loop import parameter_groups
 from benchmarks.quality_study.model import fast_products, register
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.compiled_step import compiled_step
 from benchmarks.speed_up.workloads import Weights, initial, workload
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.island.muon import split_group
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
@@ -80,16 +80,6 @@ class Learner:
 
 
 def _optimizers(config: RunConfig, weights: Weights) -> list[torch.optim.Optimizer]:
-    options = config.optimizer
-    group = {
-        "params": list(weights.values()),
-        "param_names": list(weights),
-        "lr": options.lr,
-        "betas": (options.beta1, options.beta2),
-        "eps": options.eps,
-        "weight_decay": options.weight_decay,
-    }
-    if options.name == "AdamW":
-        return [torch.optim.AdamW([group], fused=True)]
-    groups = split_group(group, {name: weight.ndim for name, weight in weights.items()})
-    return [torch.optim.AdamW([groups["AdamW"]], fused=True), torch.optim.Muon([groups["Muon"]])]
+    groups = parameter_groups(config, weights, is_stacked=False)
+    adamw = torch.optim.AdamW([groups["AdamW"]], fused=True)
+    return [adamw, torch.optim.Muon([groups["Muon"]])] if "Muon" in groups else [adamw]

@@ -27,8 +27,21 @@ from torchtitan_diloco.trainer import DiLoCoTrainer
 Weights = dict[str, torch.Tensor]
 
 
-@dataclass
 class Probe:
+    """The hooks with which a benchmark measures a trainer. By default, they do nothing."""
+
+    def await_start(self) -> None:
+        """Runs before each step."""
+
+    def before_rest(self, began: float, weights: Callable[[], Weights]) -> None:
+        """Runs when a step has been computed, before the sleep that paces it."""
+
+    def finish(self, weights: Callable[[], Weights]) -> None:
+        """Runs when the training has ended."""
+
+
+@dataclass
+class RunProbe(Probe):
     """Holds an island until all are ready, and records its step times. The first island also saves the final model."""
 
     folder: Path
@@ -137,7 +150,7 @@ def our_island(words: list[str], probe: Probe) -> None:
     train.main(words)
 
 
-def torchft_island(words: list[str], probe: Probe) -> None:
+def torchft_island(words: list[str], probe: RunProbe) -> None:
     import torchft
     from torchtitan.experiments.torchft.manager import TorchFTManager
 

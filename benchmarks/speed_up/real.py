@@ -165,7 +165,7 @@ def _execute(run: Run, pace_s: float, folder: Path) -> None:
         launch(len(islands), partial(programs.server, write_files(run, settings, folder)))
         program = programs.torchft_island if run.arm.method == "torchft" else programs.our_island
         for island, own in enumerate(settings):
-            probe = programs.Probe(folder, island, own["training.steps"], own["debug.pace_step_seconds"])
+            probe = programs.RunProbe(folder, island, own["training.steps"], own["debug.pace_step_seconds"])
             launch(island, partial(program, ["--job.config_file", f"island-{island}.toml"], probe))
         wait_for("ready-{}")
         time.sleep(1)  # for a hub to receive the initial model

@@ -23,6 +23,7 @@ from benchmarks.speed_up.results import Outcome
 from benchmarks.speed_up.torchft_fragments import anchors, row_fragments
 from benchmarks.speed_up.workloads import Weights, batches, held_out_loss
 from torchtitan_diloco.config.schema.diloco import IslandConfig
+from torchtitan_diloco.observe.tokens import total
 
 LEASE_STEPS = 30.0
 """The hub's heartbeat timeout. No island fails, so a long one only saves the work of simulating heartbeats."""
@@ -78,13 +79,13 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
     for fragment, state in zip(sites[0].method.fragments, network.hub.state.states, strict=True):
         for piece, values in fragment.views(state.anchor):
             weights[piece.spec.name][piece.start : piece.stop] = values
-    accounts = [site.method.token_account.counts() for site in sites]
+    tokens = total(site.method.token_account.counts() for site in sites)
     return weights, {
         "time": round(network.clock.now, 1),
         "slots_by_deltas": Counter(str(len(record.participants)) for record in network.store.journal),
-        "trained": sum(account.trained for account in accounts),
-        "merged": sum(account.merged for account in accounts),
-        "lost": sum((Counter(account.lost) for account in accounts), Counter()),
+        "trained": tokens.trained,
+        "merged": tokens.merged,
+        "lost": tokens.lost,
         "comparisons": Counter(event["state"] for event in comparisons),
     }
 

@@ -21,7 +21,7 @@ REQUEST = "snapshot-wanted"
 
 
 @dataclass
-class JobProbe:
+class JobProbe(programs.Probe):
     """Paces the steps, and saves the requested snapshots.
 
     A step that had to wait for a core shortens the next sleeps, so that steps take ``pace_s`` on average.
@@ -36,9 +36,6 @@ class JobProbe:
     seconds: MutableSequence[float]
     _behind_s: float = 0.0
 
-    def await_start(self) -> None:
-        """Do not wait, because a job's start-up counts."""
-
     def before_rest(self, began: float, weights: Callable[[], programs.Weights]) -> None:
         with suppress(FileNotFoundError):
             hour = (self.folder / REQUEST).read_text()
@@ -49,9 +46,6 @@ class JobProbe:
         self._behind_s += excess_s
         self.seconds[0] += self.pace_s
         self.seconds[1] += excess_s
-
-    def finish(self, weights: Callable[[], programs.Weights]) -> None:
-        """Save nothing, because the final model is read from the checkpoints."""
 
 
 def our_job(words: list[str], probe: JobProbe) -> None:

@@ -179,7 +179,7 @@ def _score(run: Campaign, sites: list[Site], hour: float, folder: Path) -> Outco
     snapshots = sorted((float(path.stem), path) for path in folder.glob("*.safetensors"))
     paced_s = sum(site.probe.seconds[0] for site in sites)
     overrun_s = sum(site.probe.seconds[1] for site in sites)
-    if run.seed != SEEDS[0]:  # only one calendar is plotted
+    if run.seed != SEEDS[0]:  # one week is plotted; all save snapshots, to have the same overhead
         snapshots = []
     return {
         "loss": held_out_loss(run.arm.model, model.weights),
