@@ -11,7 +11,7 @@ from benchmarks.quality_study.settings import Settings
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 STEPS = 6000
-"""The length of a fleet's run: 100 rounds of H = 60."""
+"""The length of a fleet's run. With one batch per step, that is 100 rounds of H = 60."""
 WARM_UP = 0.02
 """The share of a run's steps, as in the recipe."""
 RATE = "optimizer.lr"
@@ -19,6 +19,11 @@ OUTER_RATE = "semi_sync.outer.lr"
 MOMENTUM = "semi_sync.outer.momentum"
 ADAPTIVE = "semi_sync.outer.adaptive"
 SYNC_EVERY = "semi_sync.sync_every"
+INNER_MOMENTUM = "optimizer.beta1"
+BATCHES = "batches"
+"""How many of the file's batches a step takes at once, in that many times the time. Only the virtual clock has this."""
+INNER_DEFAULTS = {INNER_MOMENTUM: 0.9, BATCHES: 1}
+"""A run is the same with and without these settings."""
 DECOUPLED = {
     "semi_sync.method": "decoupled",
     "semi_sync.found": "any",
@@ -101,13 +106,15 @@ class Arm:
 THREE_SPEEDS = (1.0, 1.5, 2.0)
 RECIPE_SPEEDS = (1.0, 3.17, 5.17)
 """JUPITER, Leonardo and LUMI, as `plan` predicts them."""
-ALONE = Arm("alone", "alone")
-FLEET = Arm("the recipe's speeds", "ours", RECIPE_SPEEDS)
-UNTUNED_FLEET = replace(FLEET, name="the recipe's speeds, untuned outer loop")
-FIXED_STEP_FLEET = replace(FLEET, name="the recipe's speeds, fixed outer step")
+ALONE = Arm("alone, first search", "alone")
+FLEET = Arm("the recipe's speeds, first search", "ours", RECIPE_SPEEDS)
+ADAMW_ALONE = replace(ALONE, name="alone, AdamW")
+ADAMW_FLEET = replace(FLEET, name="the recipe's speeds, AdamW")
 MUON_ALONE = replace(ALONE, name="alone, Muon")
 MUON_FLEET = replace(FLEET, name="the recipe's speeds, Muon")
-MUON_FAST_FLEET = Arm("three speeds, Muon", "ours", THREE_SPEEDS)
+FAST_FLEET = Arm("three speeds, Muon", "ours", THREE_SPEEDS)
+LONG_INTERVAL_FLEET = replace(FLEET, name="the recipe's speeds, Muon, H = 60")
+FIXED_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fixed outer step")
 SMALL_FLEET = Arm("small model, three speeds", "ours", THREE_SPEEDS, RECIPE_LINK, SMALL)
 TORCHFT = replace(SMALL_FLEET, name="small model, idealized TorchFT", method="torchft")
 
@@ -149,12 +156,16 @@ class TorchFTSchedule:
 
 @dataclass(frozen=True)
 class Run:
-    """One annealed run. ``steps`` is the time that it is given, and ``settings`` is a point of the method's search."""
+    """One annealed run. ``steps`` is its time, in steps of one batch, and ``settings`` is a point of its search."""
 
     arm: Arm
     steps: int
     seed: int
     settings: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def batches_per_step(self) -> int:
+        return self.settings.get(BATCHES, 1)
 
     @property
     def schedule(self) -> TorchFTSchedule:
@@ -167,7 +178,7 @@ class Run:
 
     def island_settings(self, island: int) -> Settings:
         """Return the TOML keys that an island adds to the model's file."""
-        steps = self.steps
+        steps = self.steps // self.batches_per_step
         if self.arm.method == "ours":
             method = DECOUPLED
         elif self.arm.method == "torchft":

@@ -88,8 +88,10 @@ def precision(model: Model) -> str:
 
 
 @cache
-def compiled_step(model: Model) -> Callable[[Weights, torch.Tensor], tuple[Weights, torch.Tensor]]:
-    """Return a function from the weights and a batch to the clipped gradients and the loss."""
+def compiled_step(
+    model: Model, batches: int
+) -> Callable[[Weights, torch.Tensor], tuple[Weights, torch.Tensor]]:
+    """Return a function from the weights and that many concatenated ``batches`` to the clipped gradients and the loss."""
     training = workload(model).config({}).training
     forward = Forward.of(model, getattr(torch, precision(model)))
     example = {name: stack[0].detach() for name, stack in initial(model, 0).stacked.items()}
@@ -101,7 +103,7 @@ def compiled_step(model: Model) -> Callable[[Weights, torch.Tensor], tuple[Weigh
         factor = (training.max_norm / (norm + 1e-6)).clamp(max=1.0)
         return loss, *((gradient * factor).contiguous() for gradient in gradients.values())
 
-    batch = torch.zeros(training.local_batch_size, 3, training.seq_len, dtype=torch.long)
+    batch = torch.zeros(batches * training.local_batch_size, 3, training.seq_len, dtype=torch.long)
     graph = make_fx(clipped)(batch, *example.values())
     compiled = torch.compile(graph, fullgraph=True, dynamic=False, options={"pattern_matcher": False})
 

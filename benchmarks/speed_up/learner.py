@@ -36,7 +36,8 @@ class Learner:
             register(module, name, parameter)
         self.replica = Replica([module], _optimizers(self.config, self.weights))
         self._batches = batches
-        self._step = compiled_step(model)
+        self._batches_per_step = run.batches_per_step
+        self._step = compiled_step(model, run.batches_per_step)
         self._schedule = workload(model).schedule(self.config)
         self._latest: deque[torch.Tensor] = deque(maxlen=COMPARED_STEPS)
         self._losses_and_rates: list[tuple[float, float]] = []
@@ -47,7 +48,7 @@ class Learner:
 
     def train(self, step: int) -> int:
         """Take an inner step, and return its tokens."""
-        batch = next(self._batches)
+        batch = torch.cat([next(self._batches) for _ in range(self._batches_per_step)])
         gradients, loss = self._step(self.weights, batch)
         for name, gradient in gradients.items():
             self.weights[name].grad = gradient

@@ -14,15 +14,15 @@ from benchmarks.speed_up.search import Point
 
 class Case(NamedTuple):
     fleet: Arm
-    alone: Arm = arms.ALONE
+    alone: Arm = arms.MUON_ALONE
 
 
 CASES = [
-    Case(arms.MUON_FAST_FLEET, arms.MUON_ALONE),
-    Case(arms.MUON_FLEET, arms.MUON_ALONE),
-    Case(arms.FLEET),
-    Case(arms.UNTUNED_FLEET),
+    Case(arms.FAST_FLEET),
+    Case(arms.MUON_FLEET),
+    Case(arms.LONG_INTERVAL_FLEET),
     Case(arms.FIXED_STEP_FLEET),
+    Case(arms.ADAMW_FLEET, arms.ADAMW_ALONE),
 ]
 
 

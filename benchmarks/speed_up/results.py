@@ -9,7 +9,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.speed_up.arms import Run
+from benchmarks.speed_up.arms import INNER_DEFAULTS, Run
 from torchtitan_diloco.errors import UserError
 
 PUBLISHED = Path(__file__).parents[1] / "results" / "speed_up.jsonl"
@@ -73,6 +73,9 @@ class Results:
 
 def _digest(run: Run) -> str:
     """Identify the run by everything but its arm's name, so that a change to the model's file outdates it."""
+    # A search that adds a setting at its default reuses the runs of the search before it.
+    changed = {key: value for key, value in run.settings.items() if INNER_DEFAULTS.get(key) != value}
+    run = replace(run, settings=changed)
     unnamed = replace(run, arm=replace(run.arm, name=""))
     inputs = [asdict(unnamed), run.island_settings(0), tomllib.loads(run.arm.model.path.read_text())]
     return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:16]

@@ -6,7 +6,18 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from benchmarks.speed_up import arms
-from benchmarks.speed_up.arms import ADAPTIVE, MOMENTUM, OUTER_RATE, RATE, STEPS, SYNC_EVERY, Arm
+from benchmarks.speed_up.arms import (
+    ADAPTIVE,
+    BATCHES,
+    INNER_DEFAULTS,
+    INNER_MOMENTUM,
+    MOMENTUM,
+    OUTER_RATE,
+    RATE,
+    STEPS,
+    SYNC_EVERY,
+    Arm,
+)
 
 Point = dict[str, Any]
 
@@ -16,7 +27,7 @@ class Search:
     """The arguments of `climb`. Without ``trials``, the first start is the result.
 
     Attributes:
-        steps: The length of a trial. For the larger model, that is about half the length at which the arm is compared.
+        steps: The length of a trial. For the larger model, that is at most about half the length of the compared runs.
         after: The arm whose best settings fill in what the ``starts`` lack.
         rates: The inner rates to search again at each length, if any.
     """
@@ -32,11 +43,23 @@ class Search:
 ALONE_STEPS = 4260
 OUTER_STEP = {OUTER_RATE: 0.8, MOMENTUM: 0.3}
 START = {RATE: 0.004, SYNC_EVERY: 20} | OUTER_STEP
-MUON = {"optimizer.name": "Muon"}
 OUTER_LADDERS = {MOMENTUM: (0.0, 0.3, 0.5, 0.7, 0.8, 0.9), OUTER_RATE: (0.4, 0.6, 0.8, 1.0, 1.3, 1.7)}
 LADDERS = {RATE: (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016), SYNC_EVERY: (20, 60, 120)} | OUTER_LADDERS
 """The link cannot carry an H much below 20."""
 ALONE_LADDERS = LADDERS | {SYNC_EVERY: (10, 20, 60, 120, 240, 480)}
+ADAMW_STARTS = [INNER_DEFAULTS, INNER_DEFAULTS | {BATCHES: 2, RATE: 0.008}]
+"""A larger batch needs a higher rate, which a move of one key at a time would not find."""
+MUON_STARTS = [{"optimizer.name": "Muon"} | start for start in ADAMW_STARTS]
+LONG_INTERVAL_STARTS = [START | INNER_DEFAULTS | {SYNC_EVERY: 60, OUTER_RATE: 1.0}]
+"""The fleet's best trial with that H. With one batch per step, its run has 100 rounds."""
+SECOND_LADDERS = {
+    BATCHES: (1, 2, 3),  # with more, a run would have fewer than 100 rounds
+    RATE: LADDERS[RATE],
+    SYNC_EVERY: LADDERS[SYNC_EVERY],
+    INNER_MOMENTUM: (0.9, 0.95, 0.98),
+} | OUTER_LADDERS
+"""Averaging acts like a larger batch, so a lone island that could not raise its own batch would flatter the fleet."""
+SECOND_ALONE_LADDERS = SECOND_LADDERS | {BATCHES: (1, 2, 4, 6), SYNC_EVERY: (20, 60, 240)}
 SMALL_RATES = (0.002, 0.0028, 0.004, 0.0056, 0.008, 0.011, 0.016)
 TORCHFT_START = {RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.7}
 TORCHFT_START |= {"fragments": 20, "turn": 6, "hidden": 1.0, "alpha": 0.5}
@@ -54,13 +77,19 @@ TORCHFT_LADDERS = {
 SEARCHES = {
     arms.FLEET: Search([START], LADDERS, trials=12),
     arms.ALONE: Search([START, {RATE: START[RATE]}], ALONE_LADDERS, trials=12, steps=ALONE_STEPS),
-    arms.UNTUNED_FLEET: Search([{SYNC_EVERY: 60} | OUTER_STEP], after=arms.FLEET),
-    arms.FIXED_STEP_FLEET: Search(
-        [{ADAPTIVE: False, MOMENTUM: 0.7}], OUTER_LADDERS, trials=5, after=arms.FLEET
+    arms.ADAMW_FLEET: Search(ADAMW_STARTS, SECOND_LADDERS, trials=6, after=arms.FLEET),
+    arms.ADAMW_ALONE: Search(
+        ADAMW_STARTS, SECOND_ALONE_LADDERS, trials=6, steps=ALONE_STEPS, after=arms.ALONE
     ),
-    arms.MUON_FLEET: Search([MUON], LADDERS, trials=6, after=arms.FLEET),
-    arms.MUON_ALONE: Search([MUON], ALONE_LADDERS, trials=6, steps=ALONE_STEPS, after=arms.ALONE),
-    arms.MUON_FAST_FLEET: Search(after=arms.MUON_FLEET),
+    arms.MUON_FLEET: Search(MUON_STARTS, SECOND_LADDERS, trials=12, after=arms.FLEET),
+    arms.MUON_ALONE: Search(
+        MUON_STARTS, SECOND_ALONE_LADDERS, trials=12, steps=ALONE_STEPS, after=arms.ALONE
+    ),
+    arms.FAST_FLEET: Search(after=arms.MUON_FLEET),
+    arms.LONG_INTERVAL_FLEET: Search(LONG_INTERVAL_STARTS, OUTER_LADDERS, trials=5, after=arms.MUON_FLEET),
+    arms.FIXED_STEP_FLEET: Search(
+        [{ADAPTIVE: False, MOMENTUM: 0.7}], OUTER_LADDERS, trials=5, after=arms.MUON_FLEET
+    ),
     arms.SMALL_FLEET: Search(
         [{RATE: 0.0056} | OUTER_STEP], {RATE: SMALL_RATES} | OUTER_LADDERS, trials=20, steps=STEPS
     ),

@@ -30,14 +30,14 @@ LEASE_STEPS = 30.0
 
 
 def train(run: Run) -> Outcome:
-    """Return the run's final held-out ``loss``, the ``time`` that it took in steps of the fastest island, and its counts."""
+    """Return the run's final held-out ``loss``, its ``time`` in batches of the fastest island, and its counts."""
     model = run.arm.model
     unread = iter(batches(model, run.seed))
     learners = [Learner(run, island, unread) for island in range(len(run.arm.slowdowns))]
     if run.arm.method == "torchft":
         weights, outcome = _with_torchft(run, learners)
     elif learners[0].config.semi_sync.traits.standalone:
-        for step in range(1, run.steps + 1):
+        for step in range(1, learners[0].config.training.steps + 1):
             learners[0].train(step)
         weights = learners[0].weights
         outcome = {"time": run.steps}
@@ -59,7 +59,7 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
             learner.site = Site(
                 network,
                 learner.config.semi_sync,
-                run.steps,
+                learner.config.training.steps,
                 IslandConfig(id=island),
                 learner,
                 Path(folder),
@@ -81,7 +81,7 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
             weights[piece.spec.name][piece.start : piece.stop] = values
     tokens = total(site.method.token_account.counts() for site in sites)
     return weights, {
-        "time": round(network.clock.now, 1),
+        "time": round(network.clock.now * run.batches_per_step, 1),
         "slots_by_deltas": Counter(str(len(record.participants)) for record in network.store.journal),
         "trained": tokens.trained,
         "merged": tokens.merged,

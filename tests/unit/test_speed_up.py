@@ -12,7 +12,7 @@ from benchmarks.speed_up.__main__ import main
 from benchmarks.speed_up.arms import ALONE, FLEET, RATE, SMALL_FLEET, STEPS, TORCHFT, Run, TorchFTSchedule
 from benchmarks.speed_up.comparison import SEEDS, TUNING_SEED, Comparison
 from benchmarks.speed_up.results import PUBLISHED, REAL, VIRTUAL, Results
-from benchmarks.speed_up.search import SEARCHES, climb
+from benchmarks.speed_up.search import SEARCHES, START, climb
 from tests.helpers.speed_up import in_corpus_folder  # noqa: F401
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.load import load_config
@@ -91,7 +91,7 @@ def test_a_missing_results_file_is_refused(tmp_path, capsys):
 
 def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
     path = tmp_path / "runs.jsonl"
-    case = report.Case(FLEET)
+    case = report.Case(arms.ADAMW_FLEET, arms.ADAMW_ALONE)
     trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [case]))
     assert trained[-1].endswith("| 1.90 (1.90 to 1.90) | 2.50 | 1.50% |")
     assert list(report.table(Comparison(Results(path, {})), report.CASES)) == trained
@@ -117,7 +117,16 @@ def test_an_arm_inherits_the_settings_that_it_does_not_change(tmp_path):
     comparison = Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: Modelled()}))
     tuned = comparison.search(FLEET)[0]
     assert tuned[RATE] == 0.008
-    assert comparison.search(arms.MUON_FAST_FLEET) == (tuned | {"optimizer.name": "Muon"}, 0)
+    assert comparison.search(arms.FAST_FLEET) == (tuned | arms.INNER_DEFAULTS | {"optimizer.name": "Muon"}, 0)
+
+
+def test_only_settings_that_equal_the_files_share_a_stored_run(tmp_path):
+    assert load_config(arms.LARGE.path).config.optimizer.beta1 == arms.INNER_DEFAULTS[arms.INNER_MOMENTUM]
+    engine = Modelled()
+    results = Results(tmp_path / "runs.jsonl", {VIRTUAL: engine})
+    for added in ({}, arms.INNER_DEFAULTS, {arms.BATCHES: 2}):
+        results.outcome(VIRTUAL, Run(FLEET, STEPS, 1, START | added))
+    assert [run.island_settings(0)["training.steps"] for run in engine.runs] == [STEPS, STEPS // 2]
 
 
 def test_the_fleet_has_the_method_of_the_recipe():
@@ -209,3 +218,15 @@ def test_real_trainers_agree_with_the_virtual_clock(arm):
     assert measured["time"] == pytest.approx(
         simulated["time"], rel=0.15
     )  # a real hub's final slots take longer
+
+
+@pytest.mark.slow
+@pytest.mark.titan03
+@pytest.mark.usefixtures("in_corpus_folder")
+def test_a_larger_batch_trains_the_same_tokens_in_the_same_time():
+    from benchmarks.speed_up import virtual
+
+    arm = replace(ALONE, model=replace(arms.SMALL, batches=80, held_out_sequences=32))
+    outcome = virtual.train(Run(arm, 80, 1, START | {arms.BATCHES: 2}))
+    assert (outcome["time"], outcome["merged"]) == (80, 80 * 128)
+    assert outcome["slots_by_deltas"] == {"1": 2}, "H counts the 40 larger steps"
