@@ -16,12 +16,14 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from torch._subclasses.fake_tensor import FakeTensorMode
+from torch._subclasses.fake_tensor import FakeTensorMode, unset_fake_temporarily
 from torch.distributed._tools.mem_tracker import MemTracker
 from torchtitan.distributed.activation_checkpoint import SelectiveAC
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
+from torchtitan_diloco.island import muon
+from torchtitan_diloco.island.sharding import Box
 from torchtitan_diloco.planning.gpu_memory import tensor_memory
 from torchtitan_diloco.planning.model_size import parameter_count
 from torchtitan_diloco.titan import cpu
@@ -69,6 +71,12 @@ def use_gpu_like_kernels() -> None:
     }
 
 
+def gather_fsdp_boxes(gathered: list[list[Box]], first: list[Box], group: Any) -> None:
+    """Tell Muon which rows the other ranks hold, given those of rank 0. A fake process group cannot gather objects."""
+    for rank in range(group.size()):
+        gathered[rank] = [Box((rank * box.shape[0], 0), box.shape) for box in first]
+
+
 def tracked_peak(config: Any) -> int:
     fake, to_empty = FakeTensorMode(allow_non_fake_inputs=True), torch.nn.Module.to_empty
 
@@ -84,7 +92,11 @@ def tracked_peak(config: Any) -> int:
     tracker = Tracker()
     for parameter in trainer.model_parts[0].parameters():
         parameter.grad = torch.zeros_like(parameter)  # CUDA graphs and accumulation keep the gradients
-    trainer.optimizers.step()
+    with (
+        mock.patch.object(dist, "all_gather_object", gather_fsdp_boxes),
+        mock.patch.object(muon, "_plan", unset_fake_temporarily()(muon._plan)),  # reads the mesh's values
+    ):
+        trainer.optimizers.step()
     state = trainer.checkpointer.states["model"].state_dict()
     tracker.track_external(*trainer.model_parts, *trainer.optimizers, *state.values())
     with tracker:

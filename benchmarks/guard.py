@@ -157,7 +157,7 @@ def recipe(arguments: argparse.Namespace) -> None:
         f"| Spikes of up to 50 steps: rejections, exits | Up to 150 steps |\n{'|---' * 8}|"
     )
     for (site, slowdown), gap in itertools.product(recipe_guard.slowdowns().items(), (0.0, 0.1)):
-        pace = loss_replay.Pace(recipe_guard.SYNC_EVERY, recipe_guard.FRAGMENTS, slowdown)
+        pace = loss_replay.Pace(arguments.sync_every, recipe_guard.FRAGMENTS, slowdown)
         caught, sent = zip(
             *(loss_replay.lasting_damage(seed, pace, damage, gap) for seed in range(DAMAGE_TRIALS)),
             strict=True,
@@ -232,10 +232,15 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--mode", choices=("reject", "off"), default="reject", help="the guard's mode for `faults`"
     )
+    parser.add_argument("--sync-every", type=int, default=recipe_guard.SYNC_EVERY, help="H for `recipe`")
     parser.add_argument("--pairs", type=int, default=60, help="pairs of slots for `cost`")
     parser.add_argument("--layers", type=int, default=Shape().layers, help="model layers for `cost`")
     arguments = parser.parse_args(argv)
-    require_counts(parser, arguments, "seeds", "pairs", "layers")
+    require_counts(parser, arguments, "seeds", "pairs", "layers", "sync_every")
+    if arguments.sync_every != recipe_guard.SYNC_EVERY and arguments.part != "recipe":
+        parser.error("--sync-every applies only to `recipe`")
+    if arguments.sync_every % recipe_guard.FRAGMENTS:
+        parser.error(f"--sync-every must be a multiple of the recipe's {recipe_guard.FRAGMENTS} fragments")
     arguments.methods = arguments.methods or (
         HARDEST if arguments.part == "healthy" else ("diloco", "decoupled", "gossip")
     )

@@ -18,6 +18,7 @@ from functools import partial
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
+import msgspec
 import tomli_w
 from safetensors.torch import load_file
 
@@ -31,6 +32,7 @@ from benchmarks.speed_up.workloads import held_out_loss, workload
 from benchmarks.wan import island_environment, write_tokens
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import INCARNATION
+from torchtitan_diloco.observe.tokens import TokenCounts, total
 from torchtitan_diloco.planning.timing import TCP_EFFICIENCY
 
 PORT = 29510
@@ -80,7 +82,7 @@ def counts(islands: Sequence[Path]) -> Outcome:
     commits = [event for island in islands for event in events(island, "round") if event["committed"]]
     deltas = {event["round"]: len(event["participants"]) for event in commits if "participants" in event}
     accounts = [account for island in islands for account in events(island, "account")[-1:]]
-    lost = sum((Counter(account["counts"]["lost"]) for account in accounts), Counter())
+    lost = total(msgspec.convert(account["counts"], TokenCounts) for account in accounts).lost
     return {"slots_by_deltas": Counter(map(str, deltas.values())), "lost": lost} if deltas else {}
 
 
