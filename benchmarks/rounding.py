@@ -3,7 +3,7 @@
     python -m benchmarks.rounding            # about 4 CPU-minutes; needs dict-gcide
     python -m benchmarks.rounding --seeds 0  # errors only
 
-Four islands train the quality study's character model with the 14B decoupled recipe's method and merge rules. All arms have
+Four islands train the quality study's character model with the Decoupled DiLoCo paper's method and merge rules. All arms have
 the same outer settings, weights and batches. The errors come from replaying the deltas of one float32 run through each arm.
 "round" is RMS(merged - exact) / RMS(exact) over all rounds. "sum" is the same for the sum of the rounds, which error
 feedback corrects.
@@ -72,7 +72,7 @@ class Recording:
                 values = recording.deltas[slot][self.island] = whole(delta).clone()
                 return super().encode(fragment, slot, Flat(values.clone()), **moments)
 
-        with mock.patch("torchtitan_diloco.semi_sync.outer_loop.Compressor", Recorder):
+        with mock.patch("torchtitan_diloco.semi_sync.loop_state.Compressor", Recorder):
             train(workload, settings, seed=0)
 
     def replay(self, sync: SemiSyncConfig) -> list[torch.Tensor]:

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks import rounding
 from benchmarks.quality_study import report, rules
 from benchmarks.quality_study.__main__ import BASE, TUNED, parse, run
 from benchmarks.quality_study.arms import DECOUPLED, GOSSIP, study_arms
@@ -67,6 +68,15 @@ def test_arms_are_ranked_only_if_their_ranges_separate():
 def test_the_docs_hold_the_tables_of_the_committed_results():
     page = (report.RESULTS.parents[1] / "docs" / "measurements.md").read_text()
     assert [table for table in report.tables() if table not in page] == []
+
+
+@pytest.mark.ci
+def test_the_rounding_benchmark_replays_the_deltas_of_a_run(monkeypatch, capsys):
+    monkeypatch.setattr(rounding, "Characters", lambda: Characters(Size(batch=8, steps=40), (KJV,)))
+    rounding.main(["--seeds", "0"])
+    rows = [line.rsplit(maxsplit=4) for line in capsys.readouterr().out.splitlines()[1:]]
+    errors = {name: float(of_round.rstrip("%")) for name, _, _, of_round, _ in rows}
+    assert 0 == errors["fp32"] < errors["int4"] < errors["fp4"]
 
 
 def test_the_tuned_settings_name_every_arm():
