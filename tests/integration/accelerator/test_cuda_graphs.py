@@ -98,9 +98,11 @@ def new_run(tmp_path: Path, request: pytest.FixtureRequest) -> Any:
 
 def history(run: Path) -> dict[str, list[Any]]:
     fields = ("step", "loss", "global_loss", "digest")
-    return {
+    # A slot that is in flight at the stop ends in either job, so the step of its event depends on timing.
+    rounds = [[event["round"], event["digest"]] for event in events(run / "island-0", "round")]
+    return {"round": rounds} | {
         kind: [[event.get(field) for field in fields] for event in events(run / "island-0", kind)]
-        for kind in ("inner", "validation", "comparison", "round", "outlier", "heal")
+        for kind in ("inner", "validation", "comparison", "outlier", "heal")
     }
 
 
