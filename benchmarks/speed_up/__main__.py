@@ -36,8 +36,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         type=int,
         nargs="+",
         choices=range(len(report.CASES)),
-        help="only these rows of the first table: "
-        + "; ".join(f"{row} = {case.fleet.name}" for row, case in enumerate(report.CASES)),
+        help="only these rows of the first table, and no runs for the second: "
+        + "; ".join(f"{row} = {case.name}" for row, case in enumerate(report.CASES)),
     )
     parser.add_argument(
         "--pace", type=float, default=0.25, help="seconds per step of the fastest real island"
@@ -73,9 +73,11 @@ def main(argv: Sequence[str]) -> int:
     try:
         training = Comparison(Results(options.results, engines(options)))
         stored = Comparison(Results(options.results, {}))
-        speed_ups = report.table(training if options.train == "virtual" else stored, cases)
+        larger_model = training if options.train == "virtual" else stored
+        speed_ups = report.table(larger_model, cases)
+        optimizers = report.optimizer_table(stored if options.cases else larger_model)
         torchft = report.torchft_table(training if options.train == "real" else stored)
-        print(report.printed(speed_ups, torchft, report.settings_table(SEARCHES, stored.search)))
+        print(report.printed(speed_ups, optimizers, torchft, report.settings_table(SEARCHES, stored.search)))
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2

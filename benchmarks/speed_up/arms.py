@@ -1,4 +1,7 @@
-"""The arms of the benchmark: their islands, links and settings. All times are in steps of the fastest island."""
+"""The arms of the benchmark: their islands, links and settings. Times are in steps of the fastest island.
+
+A run's length counts steps of one batch. A link's times count the run's own steps, whatever their `BATCHES`.
+"""
 
 import math
 from collections.abc import Mapping
@@ -110,6 +113,8 @@ ALONE = Arm("alone, first search", "alone")
 FLEET = Arm("the recipe's speeds, first search", "ours", RECIPE_SPEEDS)
 ADAMW_ALONE = replace(ALONE, name="alone, AdamW")
 ADAMW_FLEET = replace(FLEET, name="the recipe's speeds, AdamW")
+SHORT_MUON_ALONE = replace(ALONE, name="alone, Muon, short trials")
+SHORT_MUON_FLEET = replace(FLEET, name="the recipe's speeds, Muon, short trials")
 MUON_ALONE = replace(ALONE, name="alone, Muon")
 MUON_FLEET = replace(FLEET, name="the recipe's speeds, Muon")
 FAST_FLEET = Arm("three speeds, Muon", "ours", THREE_SPEEDS)

@@ -63,7 +63,7 @@ class Comparison:
         def loss(point: Point) -> float:
             return self._results.outcome(VIRTUAL, Run(arm, steps, TUNING_SEED, point))["loss"]
 
-        return climb(starts, ladders, SEARCHES[arm].trials, loss)
+        return climb(starts, ladders, SEARCHES[arm].trials, loss, SEARCHES[arm].margin)
 
     def outcomes(self, engine: str, arm: Arm, steps: int, seeds: Sequence[int] = SEEDS) -> list[Outcome]:
         """Return one for each seed. The tuning has seen none of them."""

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from statistics import fmean
 
 from benchmarks.speed_up import arms
 from benchmarks.speed_up.arms import STEPS, Arm
@@ -11,19 +11,9 @@ from benchmarks.speed_up.comparison import Comparison
 from benchmarks.speed_up.results import REAL, VIRTUAL, NotRun, Outcome
 from benchmarks.speed_up.search import Point
 
-
-class Case(NamedTuple):
-    fleet: Arm
-    alone: Arm = arms.MUON_ALONE
-
-
-CASES = [
-    Case(arms.FAST_FLEET),
-    Case(arms.MUON_FLEET),
-    Case(arms.LONG_INTERVAL_FLEET),
-    Case(arms.FIXED_STEP_FLEET),
-    Case(arms.ADAMW_FLEET, arms.ADAMW_ALONE),
-]
+CASES = [arms.FAST_FLEET, arms.MUON_FLEET, arms.LONG_INTERVAL_FLEET, arms.FIXED_STEP_FLEET]
+"""The fleets whose speed-up over `arms.MUON_ALONE` is measured."""
+OPTIMIZERS = {"AdamW": (arms.ADAMW_ALONE, arms.ADAMW_FLEET), "Muon": (arms.MUON_ALONE, arms.MUON_FLEET)}
 
 
 def row(*cells: object) -> str:
@@ -49,10 +39,10 @@ def deltas_per_slot(outcomes: Iterable[Outcome]) -> float:
     return sum(int(deltas) * count for deltas, count in slots.items()) / slots.total()
 
 
-def table(comparison: Comparison, cases: Sequence[Case]) -> Iterator[str]:
+def table(comparison: Comparison, cases: Sequence[Arm]) -> Iterator[str]:
     """Yield a row for each case whose runs exist or can be trained."""
     yield from header("Islands", "Compute", "Held-out loss", "Speed-up", "Deltas per slot", "Lost tokens")
-    for fleet, alone in cases:
+    for fleet in cases:
         with suppress(NotRun):
             outcomes = comparison.outcomes(VIRTUAL, fleet, STEPS)
             lost = sum(sum(outcome["lost"].values()) for outcome in outcomes)
@@ -60,10 +50,23 @@ def table(comparison: Comparison, cases: Sequence[Case]) -> Iterator[str]:
                 fleet.name,
                 f"{fleet.compute:.2f}",
                 f"{comparison.end_point(VIRTUAL, fleet, STEPS).loss:.3f}",
-                comparison.ratio(VIRTUAL, fleet, STEPS, alone),
+                comparison.ratio(VIRTUAL, fleet, STEPS, arms.MUON_ALONE),
                 f"{deltas_per_slot(outcomes):.2f}",
                 f"{lost / sum(outcome['trained'] for outcome in outcomes):.2%}",
             )
+
+
+def optimizer_table(comparison: Comparison) -> Iterator[str]:
+    """Yield each inner optimizer's held-out losses after the same time, if its runs exist or can be trained."""
+
+    def loss(arm: Arm) -> str:
+        losses = [outcome["loss"] for outcome in comparison.outcomes(VIRTUAL, arm, STEPS)]
+        return f"{fmean(losses):.3f} ({min(losses):.3f} to {max(losses):.3f})"
+
+    yield from header("Inner optimizer", "Loss of the fastest island alone", "Loss at the recipe's speeds")
+    for name, (alone, fleet) in OPTIMIZERS.items():
+        with suppress(NotRun):
+            yield row(name, loss(alone), loss(fleet))
 
 
 def torchft_table(comparison: Comparison) -> Iterator[str]:

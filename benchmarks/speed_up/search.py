@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from benchmarks.speed_up import arms
@@ -27,7 +27,7 @@ class Search:
     """The arguments of `climb`. Without ``trials``, the first start is the result.
 
     Attributes:
-        steps: The length of a trial. For the larger model, that is at most about half the length of the compared runs.
+        steps: The length of a trial.
         after: The arm whose best settings fill in what the ``starts`` lack.
         rates: The inner rates to search again at each length, if any.
     """
@@ -38,6 +38,7 @@ class Search:
     steps: int = STEPS // 2
     after: Arm | None = None
     rates: Sequence[float] = ()
+    margin: float = 0.0
 
 
 ALONE_STEPS = 4260
@@ -60,6 +61,11 @@ SECOND_LADDERS = {
 } | OUTER_LADDERS
 """Averaging acts like a larger batch, so a lone island that could not raise its own batch would flatter the fleet."""
 SECOND_ALONE_LADDERS = SECOND_LADDERS | {BATCHES: (1, 2, 4, 6), SYNC_EVERY: (20, 60, 240)}
+BATCH_SEARCH = Search(trials=2, margin=0.005)
+"""The best batch grows with a run's length, so both sides try the next larger one at full length.
+
+That move comes first in the ladders. The margin is about the range of the seeds' losses.
+"""
 SMALL_RATES = (0.002, 0.0028, 0.004, 0.0056, 0.008, 0.011, 0.016)
 TORCHFT_START = {RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.7}
 TORCHFT_START |= {"fragments": 20, "turn": 6, "hidden": 1.0, "alpha": 0.5}
@@ -77,18 +83,20 @@ TORCHFT_LADDERS = {
 SEARCHES = {
     arms.FLEET: Search([START], LADDERS, trials=12),
     arms.ALONE: Search([START, {RATE: START[RATE]}], ALONE_LADDERS, trials=12, steps=ALONE_STEPS),
-    arms.ADAMW_FLEET: Search(ADAMW_STARTS, SECOND_LADDERS, trials=6, after=arms.FLEET),
-    arms.ADAMW_ALONE: Search(
-        ADAMW_STARTS, SECOND_ALONE_LADDERS, trials=6, steps=ALONE_STEPS, after=arms.ALONE
-    ),
-    arms.MUON_FLEET: Search(MUON_STARTS, SECOND_LADDERS, trials=12, after=arms.FLEET),
-    arms.MUON_ALONE: Search(
+    arms.ADAMW_FLEET: Search(ADAMW_STARTS, trials=2, after=arms.FLEET),
+    arms.ADAMW_ALONE: Search(ADAMW_STARTS, trials=2, steps=ALONE_STEPS, after=arms.ALONE),
+    arms.SHORT_MUON_FLEET: Search(MUON_STARTS, SECOND_LADDERS, trials=12, after=arms.FLEET),
+    arms.SHORT_MUON_ALONE: Search(
         MUON_STARTS, SECOND_ALONE_LADDERS, trials=12, steps=ALONE_STEPS, after=arms.ALONE
+    ),
+    arms.MUON_FLEET: replace(BATCH_SEARCH, ladders=SECOND_LADDERS, steps=STEPS, after=arms.SHORT_MUON_FLEET),
+    arms.MUON_ALONE: replace(
+        BATCH_SEARCH, ladders=SECOND_ALONE_LADDERS, steps=8460, after=arms.SHORT_MUON_ALONE
     ),
     arms.FAST_FLEET: Search(after=arms.MUON_FLEET),
     arms.LONG_INTERVAL_FLEET: Search(LONG_INTERVAL_STARTS, OUTER_LADDERS, trials=5, after=arms.MUON_FLEET),
     arms.FIXED_STEP_FLEET: Search(
-        [{ADAPTIVE: False, MOMENTUM: 0.7}], OUTER_LADDERS, trials=5, after=arms.MUON_FLEET
+        [{ADAPTIVE: False, MOMENTUM: 0.7}], OUTER_LADDERS, trials=7, after=arms.MUON_FLEET
     ),
     arms.SMALL_FLEET: Search(
         [{RATE: 0.0056} | OUTER_STEP], {RATE: SMALL_RATES} | OUTER_LADDERS, trials=20, steps=STEPS
@@ -102,8 +110,9 @@ def climb(
     ladders: Mapping[str, Sequence[float]],
     trials: int,
     loss: Callable[[Point], float],
+    margin: float = 0.0,
 ) -> tuple[Point, int]:
-    """From the best of ``starts``, move one key at a time to a neighbouring value, for as long as the loss falls.
+    """From the best of ``starts``, move one key at a time to a neighbouring value, while that gains more than ``margin``.
 
     Keys that the best start lacks are left out. Returns the best of at most ``trials`` points, and how many were tried.
     """
@@ -123,7 +132,7 @@ def climb(
                     if point in tried or len(tried) == trials:
                         break
                     tried.append(point)
-                    if not score(point) < score(best):
+                    if not score(point) < score(best) - margin:
                         break
                     best = point
         if best == before:

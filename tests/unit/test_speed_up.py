@@ -45,6 +45,7 @@ def test_a_search_climbs_from_its_best_start_and_keeps_to_its_trials():
     loss = lambda point: abs(point["x"] - 4) + abs(point.get("y", 0) - 2)
     assert climb(starts, ladders, 50, loss)[0] == {"x": 4, "y": 2}
     assert climb(starts, ladders, 4, loss) == ({"x": 3, "y": 0}, 4)
+    assert climb(starts, ladders, 50, loss, margin=1)[0] == starts[1]
     assert climb(starts, ladders, 50, lambda point: point["x"]) == ({"x": 0}, 3)
 
 
@@ -91,8 +92,7 @@ def test_a_missing_results_file_is_refused(tmp_path, capsys):
 
 def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
     path = tmp_path / "runs.jsonl"
-    case = report.Case(arms.ADAMW_FLEET, arms.ADAMW_ALONE)
-    trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [case]))
+    trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [arms.MUON_FLEET]))
     assert trained[-1].endswith("| 1.90 (1.90 to 1.90) | 2.50 | 1.50% |")
     assert list(report.table(Comparison(Results(path, {})), report.CASES)) == trained
 
@@ -118,6 +118,16 @@ def test_an_arm_inherits_the_settings_that_it_does_not_change(tmp_path):
     tuned = comparison.search(FLEET)[0]
     assert tuned[RATE] == 0.008
     assert comparison.search(arms.FAST_FLEET) == (tuned | arms.INNER_DEFAULTS | {"optimizer.name": "Muon"}, 0)
+
+
+def test_the_batch_is_chosen_at_the_length_of_the_compared_runs(tmp_path):
+    def engine(run):
+        best_batch = 4 if run.steps >= STEPS else 2
+        return {"loss": abs(run.batches_per_step - best_batch)}
+
+    comparison = Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: engine}))
+    tuned = (arms.SHORT_MUON_ALONE, arms.MUON_ALONE, arms.SHORT_MUON_FLEET, arms.MUON_FLEET)
+    assert [comparison.search(arm)[0][arms.BATCHES] for arm in tuned] == [2, 4, 2, 3]
 
 
 def test_only_settings_that_equal_the_files_share_a_stored_run(tmp_path):
@@ -160,8 +170,11 @@ def test_the_link_and_the_speeds_are_those_that_plan_predicts_for_the_recipe():
 def test_the_docs_hold_the_tables_of_the_published_results():
     published = Comparison(Results(PUBLISHED, {}))
     page = (REPO / "docs/measurements.md").read_text()
-    assert "\n".join(report.torchft_table(published)) + "\n\n" in page
-    assert all(row in page for row in list(report.table(published, report.CASES))[2:])
+    speed_ups = list(report.table(published, report.CASES))
+    optimizers = list(report.optimizer_table(published))
+    assert len(speed_ups) == 2 + len(report.CASES) and len(optimizers) == 2 + len(report.OPTIMIZERS)
+    for table in (speed_ups, optimizers, report.torchft_table(published)):
+        assert "\n".join(table) + "\n\n" in page
     settings = report.settings_table(SEARCHES, published.search)
     assert "\n".join(settings) + "\n\n" in (REPO / "benchmarks/speed_up/README.md").read_text()
 
