@@ -88,6 +88,7 @@ class Link:
 RECIPE_LINK = Link("2Gbit,25ms", 36.3, 1.0)
 SHARED_LINK = replace(RECIPE_LINK, hub_steps=0.24)
 """The hub's link is no faster than one site's."""
+FREE_LINK = Link("unlimited", 0.0, 0.0)
 
 
 @dataclass(frozen=True)
@@ -120,6 +121,8 @@ MUON_FLEET = replace(FLEET, name="the recipe's speeds, Muon")
 FAST_FLEET = Arm("three speeds, Muon", "ours", THREE_SPEEDS)
 LONG_INTERVAL_FLEET = replace(FLEET, name="the recipe's speeds, Muon, H = 60")
 FIXED_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fixed outer step")
+RECIPE_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, the recipe's outer step")
+FREE_LINK_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fp32 and an unlimited link", link=FREE_LINK)
 SMALL_FLEET = Arm("small model, three speeds", "ours", THREE_SPEEDS, RECIPE_LINK, SMALL)
 TORCHFT = replace(SMALL_FLEET, name="small model, idealized TorchFT", method="torchft")
 

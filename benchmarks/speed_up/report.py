@@ -11,7 +11,14 @@ from benchmarks.speed_up.comparison import Comparison
 from benchmarks.speed_up.results import REAL, VIRTUAL, NotRun, Outcome
 from benchmarks.speed_up.search import Point
 
-CASES = [arms.FAST_FLEET, arms.MUON_FLEET, arms.LONG_INTERVAL_FLEET, arms.FIXED_STEP_FLEET]
+CASES = [
+    arms.FAST_FLEET,
+    arms.MUON_FLEET,
+    arms.LONG_INTERVAL_FLEET,
+    arms.FIXED_STEP_FLEET,
+    arms.RECIPE_STEP_FLEET,
+    arms.FREE_LINK_FLEET,
+]
 """The fleets whose speed-up over `arms.MUON_ALONE` is measured."""
 OPTIMIZERS = {"AdamW": (arms.ADAMW_ALONE, arms.ADAMW_FLEET), "Muon": (arms.MUON_ALONE, arms.MUON_FLEET)}
 

@@ -64,7 +64,7 @@ SECOND_ALONE_LADDERS = SECOND_LADDERS | {BATCHES: (1, 2, 4, 6), SYNC_EVERY: (20,
 BATCH_SEARCH = Search(trials=2, margin=0.005)
 """The best batch grows with a run's length, so both sides try the next larger one at full length.
 
-That move comes first in the ladders. The margin is about the range of the seeds' losses.
+The margin is about the range of the seeds' losses.
 """
 SMALL_RATES = (0.002, 0.0028, 0.004, 0.0056, 0.008, 0.011, 0.016)
 TORCHFT_START = {RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.7}
@@ -89,15 +89,22 @@ SEARCHES = {
     arms.SHORT_MUON_ALONE: Search(
         MUON_STARTS, SECOND_ALONE_LADDERS, trials=12, steps=ALONE_STEPS, after=arms.ALONE
     ),
-    arms.MUON_FLEET: replace(BATCH_SEARCH, ladders=SECOND_LADDERS, steps=STEPS, after=arms.SHORT_MUON_FLEET),
+    arms.MUON_FLEET: replace(
+        BATCH_SEARCH, ladders={BATCHES: SECOND_LADDERS[BATCHES]}, steps=STEPS, after=arms.SHORT_MUON_FLEET
+    ),
     arms.MUON_ALONE: replace(
-        BATCH_SEARCH, ladders=SECOND_ALONE_LADDERS, steps=8460, after=arms.SHORT_MUON_ALONE
+        BATCH_SEARCH,
+        ladders={BATCHES: SECOND_ALONE_LADDERS[BATCHES]},
+        steps=8460,
+        after=arms.SHORT_MUON_ALONE,
     ),
     arms.FAST_FLEET: Search(after=arms.MUON_FLEET),
     arms.LONG_INTERVAL_FLEET: Search(LONG_INTERVAL_STARTS, OUTER_LADDERS, trials=5, after=arms.MUON_FLEET),
     arms.FIXED_STEP_FLEET: Search(
         [{ADAPTIVE: False, MOMENTUM: 0.7}], OUTER_LADDERS, trials=7, after=arms.MUON_FLEET
     ),
+    arms.RECIPE_STEP_FLEET: Search([OUTER_STEP], after=arms.MUON_FLEET),
+    arms.FREE_LINK_FLEET: Search([{"semi_sync.codec.wire": "fp32"}], after=arms.MUON_FLEET),
     arms.SMALL_FLEET: Search(
         [{RATE: 0.0056} | OUTER_STEP], {RATE: SMALL_RATES} | OUTER_LADDERS, trials=20, steps=STEPS
     ),

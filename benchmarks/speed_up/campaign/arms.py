@@ -134,7 +134,7 @@ class Campaign(Run):
         return {"training.tokens": self.planned_steps * STEP_TOKENS, "data.assignment": "elastic"}
 
     def _hub(self, island: int) -> Settings:
-        """Return the settings of `14b_decoupled`. The first job waits half an hour for the others."""
+        """Return the settings of `14b_decoupled`, with H = 60. The first job waits half an hour for the others."""
         return (
             DECOUPLED | self._budget() | {"island.found_after_s": HOUR_S / 2, "hub.save_interval_s": HOUR_S}
         )
