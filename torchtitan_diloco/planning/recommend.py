@@ -37,6 +37,8 @@ HUB_CORES = (2, 4, 8, 16, 32)
 
 LONG_DELAY = 0.25
 """A delay above this share of the sync interval misses the target."""
+LONG_DECOUPLED_DELAY = 0.5
+"""The same with "decoupled", whose delay includes a step of the slowest island. The hub's grace window can last this long."""
 SCORE_TOLERANCE = 0.01
 DELAY_TOLERANCE = 0.02
 """Smaller relative gains in the score, or gains in the delay's share of the interval, do not justify a larger change."""
@@ -69,12 +71,14 @@ class _Candidate:
 
     Attributes:
         score: ``Throughput.merged_share``, discounted for skipped syncs. It is negative if an island does not fit its nodes.
+        delay_limit: The largest ``delay_share`` that meets the target.
     """
 
     changes: Settings
     score: float
     delay_share: float
     merged_share: float
+    delay_limit: float
 
     @property
     def tolerance(self) -> float:
@@ -87,7 +91,7 @@ class _Candidate:
 
     @property
     def meets_target(self) -> bool:
-        return self.score >= GOOD_UTILIZATION and self.delay_share <= LONG_DELAY
+        return self.score >= GOOD_UTILIZATION and self.delay_share <= self.delay_limit
 
     def beats(self, other: "_Candidate") -> bool:
         """Return whether this candidate is enough of a gain to replace one that changes less."""
@@ -185,7 +189,9 @@ def _rate(scenario: Scenario, changes: Settings) -> _Candidate:
     fits = all(fits_memory(island, changed.parameters) for island in changed.islands)
     merged_share = throughput(changed, timing).merged_share
     score = merged_share * timing.interval_s / timing.sync_period_s
-    return _Candidate(changes, score - (not fits), round(timing.delay_share or 0.0, 6), merged_share)
+    delay_share = round(timing.delay_share or 0.0, 6)
+    delay_limit = LONG_DECOUPLED_DELAY if changed.config.semi_sync.traits.hub_clock else LONG_DELAY
+    return _Candidate(changes, score - (not fits), delay_share, merged_share, delay_limit)
 
 
 def _best(candidates: list[_Candidate], scenario: Scenario, is_valid: IsValid) -> _Candidate | None:
@@ -263,7 +269,7 @@ def _shortfalls(chosen: Scenario, best: _Candidate) -> Iterator[str]:
     elif best.score < GOOD_UTILIZATION:
         yield f"No candidate merges {GOOD_UTILIZATION:.0%} of the possible tokens without skipping syncs."
     elif not best.meets_target:
-        yield f"No candidate is as fast with a delay of at most {LONG_DELAY:.0%} of the sync interval."
+        yield f"No candidate is as fast with a delay of at most {best.delay_limit:.0%} of the sync interval."
     if best.score < GOOD_UTILIZATION:
         yield from _own_intervals(chosen)
 

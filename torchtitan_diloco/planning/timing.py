@@ -32,6 +32,8 @@ GOSSIP_MESSAGE_VALUES = 2**19
 """As in `exchange.gossip.channel`."""
 ROUND_TRIPS = 2
 """Of the messages that open and commit a slot."""
+JOIN_DOWNLOADS = 4
+"""The hub client's `PASSES` before an island is admitted, and one more afterwards."""
 HOST_RATE = 800e6
 """Bytes per second that one gateway sends and receives."""
 ENCODE_S, DECODE_S, OUTER_STEP_S = 1.2e-9, 0.4e-9, 1.0e-9
@@ -43,6 +45,8 @@ RULE_S = RDA_S
 GOOD_UTILIZATION = 0.95
 
 MERGE_RULE, HUB_CPU = "merge rule", "hub CPU"
+HUB_BANDWIDTH = "hub bandwidth"
+HUB_THROUGHPUT = "hub throughput"
 SAVING = "checkpoints"
 WINDOW = "transport.streams"
 """The bottleneck of connections that keep too few bytes in flight for the link's delay."""
@@ -156,11 +160,27 @@ def _without_saves(scenario: Scenario) -> Timing:
     return Timing(interval, sync_period, causes, shares, utilization, bottleneck, load.core_s)
 
 
-def rejoin_s(scenario: Scenario, island: Island) -> float:
-    """Return the time to download the run's state."""
+def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -> float:
+    """Return the time to download the run's state and, from a hub, the results that are committed meanwhile.
+
+    All other islands train on. ``timing`` saves a call of `predict`.
+    """
     config = scenario.config
-    state = resources.inner_state if config.semi_sync.traits.per_step else resources.outer_state
-    return state(config, scenario.parameters) / min(rate_limits(scenario, island, sharing=1).values())
+    traits = config.semi_sync.traits
+    state = resources.inner_state if traits.per_step else resources.outer_state
+    state_bytes = state(config, scenario.parameters)
+    limits = rate_limits(scenario, island, sharing=1)
+    others = len(scenario.islands) - 1
+    if not (others and traits.shared_anchor and resources.has_hub(config)):
+        return state_bytes / min(limits.values())
+    timing = timing or predict(scenario)
+    result_rate = scenario.parameters * traffic(config).received / timing.sync_period_s
+    # `predict` lets the hub serve all islands, so at least ``result_rate`` is left.
+    for name in (HUB_BANDWIDTH, HUB_THROUGHPUT):
+        limits[name] -= others * result_rate
+    rate = min(limits.values())
+    # Each download fetches the results that were committed during the previous one.
+    return state_bytes / rate * sum((result_rate / rate) ** n for n in range(JOIN_DOWNLOADS))
 
 
 def rate_limits(scenario: Scenario, island: Island, sharing: int) -> dict[str, float]:
@@ -181,8 +201,8 @@ def rate_limits(scenario: Scenario, island: Island, sharing: int) -> dict[str, f
             connections * message / (2 * island.link.delay_s + message / limits["link bandwidth"])
         )
     if hub:
-        limits["hub bandwidth"] = scenario.hub_rate * TCP_EFFICIENCY / sharing
-        limits["hub throughput"] = transfer_rate(scenario) / sharing
+        limits[HUB_BANDWIDTH] = scenario.hub_rate * TCP_EFFICIENCY / sharing
+        limits[HUB_THROUGHPUT] = transfer_rate(scenario) / sharing
     return limits
 
 
