@@ -61,6 +61,9 @@ from torchtitan_diloco.semi_sync.guard import DeltaGuard
 STEPS = 240
 FACTORS = (4, 8, 12, 16, 24, 32, 48)
 USUAL = Island()
+DAMAGES = (0.3, 0.6)
+DAMAGE_STEPS = 60
+"""The run's steps within which a rejection counts. They are the same for any H, so that the rows can be compared."""
 DAMAGE_TRIALS = 200
 HEALTHY_STEPS = 100_000
 SPIKING_RUNS = 12
@@ -138,36 +141,28 @@ def healthy(arguments: argparse.Namespace) -> None:
 
 
 def recovery(arguments: argparse.Namespace) -> None:
-    """Give the slowest site one bad update, and count the sync intervals until it contributes again."""
+    """Give the slowest site one bad update, and count the run's steps until that site contributes again."""
     site, slowdown = list(recipe_guard.slowdowns().items())[-1]
     print(f"{site}, at {slowdown:.1f} times the fastest step time, H = {recipe_guard.SYNC_EVERY}")
     for seed in range(arguments.first_seed, arguments.first_seed + arguments.seeds):
         case = recipe_guard.bad_update_case(-1, seed)
-        print(
-            f"seed {seed}: {recipe_guard.intervals_out(case, result_of(case), -1):.2f} intervals", flush=True
-        )
+        print(f"seed {seed}: {recipe_guard.steps_out(case, result_of(case), -1):.0f} steps", flush=True)
 
 
 def recipe(arguments: argparse.Namespace) -> None:
     """Replay lasting damage, healthy losses and passing spikes, for islands that trail the anchors by 0 and 0.1 nats."""
-    damage = 1.5 * GuardConfig().loss_rise
     print(
-        f"| Site | Gap | Damage of {damage:.1f} rejected within an interval | Damaged fragments sent, mean "
+        f"| Site | Gap | Damage of {DAMAGES} rejected within {DAMAGE_STEPS} steps "
         "| Healthy: cost of comparisons | Healthy: deferred sends, rejections "
-        f"| Spikes of up to 50 steps: rejections, exits | Up to 150 steps |\n{'|---' * 8}|"
+        f"| Spikes of up to 50 steps: rejections, exits | Up to 150 steps |\n{'|---' * 7}|"
     )
     for (site, slowdown), gap in itertools.product(recipe_guard.slowdowns().items(), (0.0, 0.1)):
         pace = loss_replay.Pace(arguments.sync_every, recipe_guard.FRAGMENTS, slowdown)
-        caught, sent = zip(
-            *(loss_replay.lasting_damage(seed, pace, damage, gap) for seed in range(DAMAGE_TRIALS)),
-            strict=True,
-        )
         calm = loss_replay.healthy_run(0, pace, HEALTHY_STEPS, gap)
         cells = [
             f"{site} ({slowdown:.1f})",
             f"{gap:g}",
-            f"{statistics.fmean(caught):.1%}",
-            f"{statistics.fmean(sent):.1f}",
+            ", ".join(f"{_rejected_share(pace, damage, gap):.1%}" for damage in DAMAGES),
         ]
         cells += [f"{calm.passes / HEALTHY_STEPS:.2%}", f"{calm.waits}, {len(calm.rejections)}"]
         for longest in (50, 150):
@@ -179,6 +174,13 @@ def recipe(arguments: argparse.Namespace) -> None:
                 f"{sum(len(each.rejections) for each in runs)}, {sum(each.has_exited for each in runs)}"
             )
         print(f"| {' | '.join(cells)} |", flush=True)
+
+
+def _rejected_share(pace: loss_replay.Pace, damage: float, gap: float) -> float:
+    trials = (
+        loss_replay.lasting_damage(seed, pace, damage, gap, DAMAGE_STEPS) for seed in range(DAMAGE_TRIALS)
+    )
+    return statistics.fmean(is_rejected for is_rejected, _ in trials)
 
 
 def cost(arguments: argparse.Namespace) -> None:
@@ -232,13 +234,15 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--mode", choices=("reject", "off"), default="reject", help="the guard's mode for `faults`"
     )
-    parser.add_argument("--sync-every", type=int, default=recipe_guard.SYNC_EVERY, help="H for `recipe`")
+    parser.add_argument("--sync-every", type=int, help="H for `recipe`, instead of the 14B recipe's")
     parser.add_argument("--pairs", type=int, default=60, help="pairs of slots for `cost`")
     parser.add_argument("--layers", type=int, default=Shape().layers, help="model layers for `cost`")
     arguments = parser.parse_args(argv)
-    require_counts(parser, arguments, "seeds", "pairs", "layers", "sync_every")
-    if arguments.sync_every != recipe_guard.SYNC_EVERY and arguments.part != "recipe":
+    if arguments.sync_every is None:
+        arguments.sync_every = recipe_guard.SYNC_EVERY
+    elif arguments.part != "recipe":
         parser.error("--sync-every applies only to `recipe`")
+    require_counts(parser, arguments, "seeds", "pairs", "layers", "sync_every")
     if arguments.sync_every % recipe_guard.FRAGMENTS:
         parser.error(f"--sync-every must be a multiple of the recipe's {recipe_guard.FRAGMENTS} fragments")
     arguments.methods = arguments.methods or (

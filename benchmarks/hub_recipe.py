@@ -4,8 +4,8 @@
     python -m benchmarks.hub_recipe --sizes 1.3B --without-release --merge-pairs 0    # 4 minutes and twice the space
 
 `syncer` runs with train_configs/14b_decoupled.toml: int4, 20 fragments, TLS, tokens, the result log and timed saves. Only
-these differ: the model's shape, a write backlog that is scaled with the model, the costlier RDA for the layers, and no
-adaptive step, data leases or token budget, which cost nothing per parameter.
+these differ: the model's shape, a write backlog that is scaled with the model, the default size of the result log, the
+costlier RDA for the layers, and no adaptive step, data leases or token budget, which cost nothing per parameter.
 Three scripted islands share the hub's cores. In each slot
 they upload a delta, wait for the merge and download the result, so the wall time includes the islands' own TLS.
 
@@ -100,6 +100,7 @@ def measure_hub(source: Path, config: RunConfig, rounds: int) -> dict[str, Any]:
         folder.create(spec.run_id, ["localhost"], 29520, spec.islands, days=30)
         flags = ["--syncer.bind=127.0.0.1:0", f"--syncer.write_backlog_mb={max(1, backlog_mb)}"]
         table = tomllib.loads(RECIPE.read_text())["hub"]  # the islands send the other settings
+        del table["result_log_size"]  # the default forces a save within the measured rounds
         Path(name, RECIPE.name).write_text(
             tomli_w.dumps({"syncer": table})
         )  # the name that release 0.3.0 knows

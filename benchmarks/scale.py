@@ -3,7 +3,7 @@
     python -m benchmarks.scale [--only open prepare hub status audit] [--baseline CHECKOUT] [--output FILE]
 
 Every figure is from one fresh process on generated input, with a warm page cache. Times are CPU seconds with imports, and
-memory is the peak resident size. The 14B recipe has 36,000 slots.
+memory is the peak resident size. The 14B recipe has 108,000 slots.
 
 - open: a verified prepared corpus of 11T four-byte tokens, up to its first batch. Its files are links to one of 1 GiB.
 - prepare: the peak disk space of `data prepare` for 32 gzip files of 90 MB in all, sampled every 20 ms.

@@ -144,11 +144,16 @@ class Replay:
         return outcome
 
 
-def lasting_damage(seed: int, pace: Pace, size: float, gap: float = 0.0) -> tuple[bool, int]:
-    """Return whether damage of this size is rejected within a sync interval, and the damaged fragments sent."""
+def lasting_damage(
+    seed: int, pace: Pace, size: float, gap: float = 0.0, steps: int | None = None
+) -> tuple[bool, int]:
+    """Return whether damage of this size is rejected in time, and the damaged fragments sent.
+
+    The time is ``steps`` of the run, or by default a sync interval.
+    """
     random = np.random.default_rng(seed)
     begin = int(random.integers(300, 400))
-    excess = np.zeros(begin + int(pace.sync_every / pace.slowdown) + 2)
+    excess = np.zeros(begin + int((steps or pace.sync_every) / pace.slowdown) + 2)
     excess[begin:] = size
     outcome = Replay(random, excess, gap).run(pace)
     return any(step >= begin for step in outcome.rejections), sum(damage > 0 for _, damage in outcome.sent)

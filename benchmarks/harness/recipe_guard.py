@@ -19,6 +19,9 @@ from torchtitan_diloco.sweep.grid import flatten
 SETTINGS: dict[str, Any] = dict(flatten(tomllib.loads(RECIPE.read_text())["semi_sync"], ""))
 SYNC_EVERY: int = SETTINGS["sync_every"]
 FRAGMENTS: int = SETTINGS["fragments"]
+TRAINED_STEPS = 180
+RECOVERY_STEPS = 200
+"""The steps after the bad update. They do not shrink with H, because a rejected island's warm-up does not."""
 FACTORS = (-10.0, 0.1, 3.0, -1.0)
 """By seed, what a bad update multiplies the weights by."""
 
@@ -42,15 +45,13 @@ def recipe_case(site: int, steps: int, seed: int, **changes: Any) -> Case:
 
 
 def bad_update_case(site: int, seed: int) -> Case:
-    """Return a run with one bad update, whose step within the fourth interval depends on the seed."""
-    step = 3 * SYNC_EVERY + 7 * seed % SYNC_EVERY
-    return recipe_case(
-        site, step + round(3.2 * SYNC_EVERY), seed, bad_update=(step, FACTORS[seed % len(FACTORS)])
-    )
+    """Return a run with one bad update to a trained model. Its step within the sync interval depends on the seed."""
+    step = TRAINED_STEPS + 7 * seed % SYNC_EVERY
+    return recipe_case(site, step + RECOVERY_STEPS, seed, bad_update=(step, FACTORS[seed % len(FACTORS)]))
 
 
-def intervals_out(case: Case, result: Result, site: int) -> float:
-    """Return the sync intervals from the bad update to the island's first merged delta after its last alarm.
+def steps_out(case: Case, result: Result, site: int) -> float:
+    """Return the run's steps from the bad update to the island's first merged delta after its last alarm.
 
     That is infinite if only the run's final slots merge it again, or none.
     """
@@ -68,4 +69,4 @@ def intervals_out(case: Case, result: Result, site: int) -> float:
             step = max(event["step"], (event["round"] + 1) * SYNC_EVERY / FRAGMENTS)
             if fault < step < case.steps:
                 back = min(back, step)
-    return (back - fault) / SYNC_EVERY
+    return back - fault

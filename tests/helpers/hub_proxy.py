@@ -150,3 +150,29 @@ def length_of(message: bytes) -> int:
         if line.startswith(b"content-length:"):
             return int(line.partition(b":")[2])
     return 0
+
+
+class SharedLink(HubProxy):
+    """A proxy without faults, whose connections take turns on a link of ``rate`` bytes per second in each direction."""
+
+    PACKET = 16384
+    BURST_S = 0.01  # makes up for late wake-ups, which would otherwise leave the link idle
+
+    def __init__(self, target: int, rate: float) -> None:
+        super().__init__(target, lambda request: "")
+        self.rate = rate
+        self._free_at = {"up": 0.0, "down": 0.0}
+
+    async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        from_hub, to_hub = await asyncio.open_connection("127.0.0.1", self.target)
+        await asyncio.gather(self._copy(reader, to_hub, "up"), self._copy(from_hub, writer, "down"))
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: str) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while packet := await reader.read(self.PACKET):
+                now = asyncio.get_running_loop().time()
+                begin = max(now - self.BURST_S, self._free_at[direction])
+                self._free_at[direction] = begin + len(packet) / self.rate
+                await asyncio.sleep(self._free_at[direction] - now)
+                writer.write(packet)
+                await writer.drain()

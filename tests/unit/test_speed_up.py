@@ -94,7 +94,8 @@ def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
     path = tmp_path / "runs.jsonl"
     trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [arms.MUON_FLEET]))
     assert trained[-1].endswith("| 1.90 (1.90 to 1.90) | 2.50 | 1.50% |")
-    assert list(report.table(Comparison(Results(path, {})), report.CASES)) == trained
+    cases = [arms.FAST_FLEET, arms.MUON_FLEET, arms.FREE_LINK_FLEET]
+    assert list(report.table(Comparison(Results(path, {})), cases)) == trained
 
 
 @pytest.mark.parametrize(
@@ -140,7 +141,11 @@ def test_only_settings_that_equal_the_files_share_a_stored_run(tmp_path):
 
 
 def test_the_fleet_has_the_method_of_the_recipe():
-    assert dict(flatten(tomllib.loads(arms.RECIPE.read_text())["semi_sync"], "semi_sync.")) == arms.DECOUPLED
+    recipe = dict(flatten(tomllib.loads(arms.RECIPE.read_text())["semi_sync"], "semi_sync."))
+    fleet = arms.DECOUPLED | Comparison(Results(PUBLISHED, {})).search(arms.RECIPE_STEP_FLEET)[0]
+    assert recipe.keys() == arms.DECOUPLED.keys()
+    # Without outages, no delta comes near either limit.
+    assert {key for key in recipe if recipe[key] != fleet[key]} == {"semi_sync.decoupled.max_staleness"}
 
 
 def test_fragments_take_turns_on_the_hubs_link():

@@ -1,6 +1,6 @@
 """The liveness search for whole runs: one site may never return, and the others must spend a token budget without it.
 
-The timeouts and the seconds per sync interval are those of the 14B recipe. Steps are longer, so that a seed is cheap.
+The timeouts are those of the 14B recipe. Steps and sync intervals are longer, so that a seed is cheap.
 """
 
 import math

@@ -55,6 +55,8 @@ def test_the_steps_of_an_overlap_are_kept_unless_the_file_reproduces_a_paper(nam
 @pytest.mark.parametrize("name", ["laptop_decoupled", "our-run"])
 def test_the_small_decoupled_runs_have_the_method_of_the_14b_recipe(name, load):
     small, large = load(name).config, load("14b_decoupled").config
+    # This limit counts rounds, so it depends on how long a round takes.
+    small.semi_sync.decoupled.max_staleness = large.semi_sync.decoupled.max_staleness
     for key in ("method", "codec", "outer", "merge", "decoupled"):
         assert getattr(small.semi_sync, key) == getattr(large.semi_sync, key)
     assert (small.data.assignment, small.transport.kind) == (large.data.assignment, large.transport.kind)

@@ -209,6 +209,17 @@ def test_the_large_recipes_fit_their_gpus_but_not_with_eight_times_the_batch(pla
     assert "fit the GPUs" in larger["recommendation"]["notes"][0]
 
 
+def test_the_command_in_the_decoupled_recipe_recommends_no_change(plan):
+    file = REPO / "train_configs/14b_decoupled.toml"
+    options = file.read_text().partition("plan FILE ")[2].partition("`")[0]
+    found = plan(options, file=file)
+    assert found["bottleneck"] == "compute" and found["recommendation"]["flags"] == []
+    assert found["recommendation"]["notes"] == []
+    # A step of the slowest site that outlasts the hub's grace window calls for a longer interval.
+    slower = plan(f"{options} --step-s 22 --step-s 7 --step-s 80", file=file)
+    assert slower["recommendation"]["settings"]["semi_sync.sync_every"] == 50
+
+
 def test_a_model_of_unknown_shape_is_not_said_to_fit(plan):
     result = plan("--wan 2Gbit,25ms --model.name deepseek_v3")
     assert result["islands"][0]["fits_gpu"] is None
