@@ -22,6 +22,9 @@ from torchtitan_diloco.planning.traffic import merge_rules, traffic
 from torchtitan_diloco.sites.network import kind_at
 from torchtitan_diloco.units import duration, size
 
+LONG_REJOIN_S = 3600.0
+"""A longer rejoin gets a warning. It takes more than 4% of a job of 24 hours."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class IslandEstimate:
@@ -154,6 +157,7 @@ def estimate(scenario: Scenario) -> Estimate:
         hub_disk=resources.hub_disk(config, parameters),
         warnings=[
             *_shortages(scenario, timing),
+            *_slow_rejoin(islands),
             *_caveats(scenario),
             *length.clock_warnings(scenario),
             *share_warnings(shares(scenario)),
@@ -224,6 +228,16 @@ def _shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
         yield f"exchanges cannot keep up with semi_sync.sync_every: each fragment syncs every {steps:.0f} steps or more"
 
 
+def _slow_rejoin(islands: list[IslandEstimate]) -> Iterator[str]:
+    """Warn of the longest rejoin, because the predicted utilization leaves rejoins out."""
+    slowest = max(islands, key=lambda island: island.rejoin_s)
+    if len(islands) > 1 and slowest.rejoin_s > LONG_REJOIN_S:
+        yield (
+            f"after a long wait in the queue, island {slowest.id} needs at least {duration(slowest.rejoin_s)} of its job to "
+            "rejoin; use faster links or, if syncs fill a hub's links, raise semi_sync.sync_every"
+        )
+
+
 def _caveats(scenario: Scenario) -> Iterator[str]:
     """Name the settings that the model only approximates."""
     sync = scenario.config.semi_sync
@@ -251,3 +265,5 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
         yield f"semi_sync.gossip.mix2_subset is modelled as {sync.gossip.mix2_fraction:.0%} of the parameters"
     if any(transport_traits(kind_at(i.config, i.job.profile)).hub_files for i in scenario.islands):
         yield "a spool is modelled as a link; include the mirror's period in the delay of --wan"
+        if sync.traits.hub_clock:
+            yield "the hub does not wait for a spool's delay, so islands without a spool may sync more often than predicted"

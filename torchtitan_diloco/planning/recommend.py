@@ -26,7 +26,7 @@ IsValid = Callable[[list[str]], bool]
 KEYS = tuple(f"semi_sync.{key}" for key in ("method", "sync_every", "fragments", "overlap", "codec.wire"))
 METHOD, SYNC_EVERY, FRAGMENT_COUNT, OVERLAP, WIRE = KEYS
 APPLY = "semi_sync.apply"
-INTERVALS = (20, 50, 100, 200, 500)
+INTERVALS = (20, 30, 40, 50, 100, 200, 500)
 CODECS = ("bf16", "int8", "int4")
 FRAGMENTS = (4, 10, 20, 50)
 OVERLAPS = (0, 1, 2, 4, 9)
@@ -38,7 +38,7 @@ HUB_CORES = (2, 4, 8, 16, 32)
 LONG_DELAY = 0.25
 """A delay above this share of the sync interval misses the target."""
 LONG_DECOUPLED_DELAY = 0.5
-"""The same with "decoupled", whose delay includes a step of the slowest island. The hub's grace window can last this long."""
+"""The same with "decoupled", whose delay includes a step of the slowest island. The default grace window covers it."""
 SCORE_TOLERANCE = 0.01
 DELAY_TOLERANCE = 0.02
 """Smaller relative gains in the score, or gains in the delay's share of the interval, do not justify a larger change."""

@@ -217,7 +217,15 @@ def test_the_command_in_the_decoupled_recipe_recommends_no_change(plan):
     assert found["recommendation"]["notes"] == []
     # A step of the slowest site that outlasts the hub's grace window calls for a longer interval.
     slower = plan(f"{options} --step-s 22 --step-s 7 --step-s 80", file=file)
-    assert slower["recommendation"]["settings"]["semi_sync.sync_every"] == 50
+    assert slower["recommendation"]["settings"]["semi_sync.sync_every"] == 30
+
+
+@pytest.mark.parametrize("sync_every, warns", [(20, True), (40, False)])
+def test_a_link_that_barely_carries_the_syncs_gets_a_warning_about_rejoins(plan, sync_every, warns):
+    options = f"--wan 2Gbit,25ms --hub-wan 1.5Gbit --merge-threads 4 --semi_sync.sync_every {sync_every}"
+    found = plan(options, file=REPO / "train_configs/14b_decoupled.toml")
+    assert found["bottleneck"] == "compute"
+    assert any("to rejoin" in warning for warning in found["warnings"]) == warns
 
 
 def test_a_model_of_unknown_shape_is_not_said_to_fit(plan):
