@@ -3,7 +3,7 @@
     python -m benchmarks.campaign [--arms decoupled diloco] [--script recipe] [--weeks 3] [--seed 0 1]
 
 The hub, its client and the methods are the production code on a virtual clock. A sync interval takes the fastest site three
-minutes, so a job has 480 of them. It has 24 steps and two fragments instead of the 14B recipe's 20 and 20.
+minutes, so a job has 480 of them. It has 24 steps and two fragments, whereas the 14B recipe has 20 of each.
 `--script` selects the job script: `recipe` has the 14B recipe's slurm.min_nodes, `default` needs all of its nodes, and `0.3`
 ends the job at any crash, as that release's script does.
 

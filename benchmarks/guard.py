@@ -151,10 +151,13 @@ def recovery(arguments: argparse.Namespace) -> None:
 
 def recipe(arguments: argparse.Namespace) -> None:
     """Replay lasting damage, healthy losses and passing spikes, for islands that trail the anchors by 0 and 0.1 nats."""
+    titles = " | ".join(
+        f"Damage of {size} for {DAMAGE_STEPS} steps: rejected, fragments sent" for size in DAMAGES
+    )
     print(
-        f"| Site | Gap | Damage of {DAMAGES} rejected within {DAMAGE_STEPS} steps "
+        f"| Site | Gap | {titles} "
         "| Healthy: cost of comparisons | Healthy: deferred sends, rejections "
-        f"| Spikes of up to 50 steps: rejections, exits | Up to 150 steps |\n{'|---' * 7}|"
+        f"| Spikes of up to 50 steps: rejections, exits | Up to 150 steps |\n{'|---' * (6 + len(DAMAGES))}|"
     )
     for (site, slowdown), gap in itertools.product(recipe_guard.slowdowns().items(), (0.0, 0.1)):
         pace = loss_replay.Pace(arguments.sync_every, recipe_guard.FRAGMENTS, slowdown)
@@ -162,7 +165,7 @@ def recipe(arguments: argparse.Namespace) -> None:
         cells = [
             f"{site} ({slowdown:.1f})",
             f"{gap:g}",
-            ", ".join(f"{_rejected_share(pace, damage, gap):.1%}" for damage in DAMAGES),
+            *(_damage_cell(pace, damage, gap) for damage in DAMAGES),
         ]
         cells += [f"{calm.passes / HEALTHY_STEPS:.2%}", f"{calm.waits}, {len(calm.rejections)}"]
         for longest in (50, 150):
@@ -176,11 +179,13 @@ def recipe(arguments: argparse.Namespace) -> None:
         print(f"| {' | '.join(cells)} |", flush=True)
 
 
-def _rejected_share(pace: loss_replay.Pace, damage: float, gap: float) -> float:
+def _damage_cell(pace: loss_replay.Pace, damage: float, gap: float) -> str:
+    """Return the share of trials with a rejection, and the mean number of damaged fragments that were sent."""
     trials = (
         loss_replay.lasting_damage(seed, pace, damage, gap, DAMAGE_STEPS) for seed in range(DAMAGE_TRIALS)
     )
-    return statistics.fmean(is_rejected for is_rejected, _ in trials)
+    rejected, sent = zip(*trials, strict=True)
+    return f"{statistics.fmean(rejected):.1%}, {statistics.fmean(sent):.1f}"
 
 
 def cost(arguments: argparse.Namespace) -> None:
