@@ -94,7 +94,8 @@ def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
     path = tmp_path / "runs.jsonl"
     trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [arms.MUON_FLEET]))
     assert trained[-1].endswith("| 1.90 (1.90 to 1.90) | 2.50 | 1.50% |")
-    cases = [arms.FAST_FLEET, arms.MUON_FLEET, arms.FREE_LINK_FLEET]
+    # The modelled search keeps the recipe's outer step, so that row has the same runs as the trained one.
+    cases = [case for case in report.CASES if case != arms.RECIPE_STEP_FLEET]
     assert list(report.table(Comparison(Results(path, {})), cases)) == trained
 
 

@@ -19,15 +19,17 @@ REPO = Path(__file__).parents[3]
 RECIPES = [
     REPO / f"train_configs/{name}.toml" for name in ("llama3_8b", "14b_three_islands", "14b_decoupled")
 ]
-HUB_CORES = 4
+
+
+def documented_scenario(config, **options):
+    """Return the scenario with the link and the hub cores that docs/measurements.md assumes."""
+    return build_scenario(config, [parse_link("2Gbit,25ms")], merge_threads=4, **options)
 
 
 @pytest.mark.parametrize("site", ["leonardo", "jupiter", "lumi"])
 @pytest.mark.parametrize("recipe", RECIPES, ids=lambda path: path.stem)
 def test_they_fit_nodes_quotas_and_a_2_gbit_link(recipe, site):
-    scenario = build_scenario(
-        load_config(recipe).config, [parse_link("2Gbit,25ms")], site=site, merge_threads=HUB_CORES
-    )
+    scenario = documented_scenario(load_config(recipe).config, site=site)
     plan = estimate(scenario)
     assert (plan.bottleneck, plan.warnings) == ("compute", [])
     for island, predicted in zip(scenario.islands, plan.islands, strict=True):
@@ -47,8 +49,7 @@ def test_the_14b_batch_and_schedule_fit_the_run(recipe):
 @pytest.mark.parametrize("hub_gbit, minutes", [(10, 11), (2, 28)])
 def test_a_rejoin_shares_the_hubs_link_with_the_results(hub_gbit, minutes):
     config = load_config(RECIPES[2]).config
-    hub = {"hub_rate": hub_gbit * 1e9 / 8, "merge_threads": HUB_CORES}
-    plan = estimate(build_scenario(config, [parse_link("2Gbit,25ms")], **hub))
+    plan = estimate(documented_scenario(config, hub_rate=hub_gbit * 1e9 / 8))
     assert {round(island.rejoin_s / 60) for island in plan.islands} == {minutes}  # the state alone takes 8
 
 
@@ -66,9 +67,7 @@ def test_they_build_on_64_fake_ranks(tmp_path):
 
 @pytest.mark.parametrize("recipe", RECIPES, ids=lambda path: path.stem)
 def test_the_docs_quote_the_model(recipe):
-    plan = estimate(
-        build_scenario(load_config(recipe).config, [parse_link("2Gbit,25ms")], merge_threads=HUB_CORES)
-    )
+    plan = estimate(documented_scenario(load_config(recipe).config))
     fullest = max(plan.islands, key=lambda island: sum(island.host_memory.values()))
     parts = filter(None, (fullest.host_memory, fullest.disk, plan.hub_memory, plan.hub_disk))
     cells = [
@@ -93,7 +92,7 @@ def test_the_docs_quote_the_model(recipe):
 )
 def test_a_step_lasts_at_least_as_long_as_the_traffic_of_fsdp(setting, bytes_per_parameter):
     config = load_config(RECIPES[2], [f"--parallelism.{setting}"]).config
-    plan = estimate(build_scenario(config, [parse_link("2Gbit,25ms")], merge_threads=HUB_CORES))
+    plan = estimate(documented_scenario(config))
     jupiter = plan.islands[1]
     assert jupiter.fabric_s == pytest.approx(bytes_per_parameter * plan.parameters / 100e9)
     assert jupiter.step_s == pytest.approx(max(6.81, jupiter.fabric_s), abs=0.01)
