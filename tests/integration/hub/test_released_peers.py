@@ -37,6 +37,7 @@ RELEASES = {
     "0.3.0": "20a7717",
     "0.4.0": "9c3d9bf2",
     "0.5.0": "a70d58ec",
+    "0.6.0": "cb09e22f",
 }
 
 pytestmark = pytest.mark.titan03  # releases before 0.3.0 do not support TorchTitan 0.4
@@ -77,6 +78,7 @@ def unpack(commit, folder):
         ("0.3.0", "decoupled", "hub"), ("0.3.0", "diloco", "spool"),
         ("0.4.0", "decoupled", "hub"), ("0.4.0", "decoupled", "spool"),
         ("0.5.0", "decoupled", "hub"), ("0.5.0", "diloco", "spool"),
+        ("0.6.0", "decoupled", "hub"), ("0.6.0", "diloco", "hub"),
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("hub_version", ["old", "new"])
