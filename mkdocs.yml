@@ -15,10 +15,29 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# sites/README.md lists the sites. The unlisted pages at the top only forward the links that releases print.
+# sites/README.md lists the sites.
 not_in_nav: |
   /sites/*.md
-  /*.md
+
+extra:
+  # Pages that have moved since a release printed their names. scripts/mkdocs_hooks.py writes the redirects.
+  redirects:
+    chat.md: guides/models.md#fine-tune-on-conversations
+    compression.md: guides/outer-step.md#compress-the-deltas
+    config.md: reference/config.md
+    decoupled.md: guides/decoupled.md
+    hub.md: guides/hub.md
+    large-models.md: guides/large-models.md
+    methods.md: guides/methods.md
+    models.md: guides/models.md
+    monitoring.md: guides/monitoring.md
+    offline.md: guides/slurm.md#install-on-a-cluster
+    outer-step.md: guides/outer-step.md
+    planning.md: guides/large-models.md#plan-the-run
+    quality.md: measurements.md#model-quality
+    slurm.md: guides/slurm.md
+    spool.md: guides/spool.md
+    tuning.md: guides/methods.md#settings-to-start-with
 
 nav:
   - Home: index.md

@@ -2,6 +2,8 @@
 
 The Markdown files outside docs/ become pages, so that their links and anchors are checked too. A link to any other file of
 the repository must resolve, and appears on the site as plain text.
+
+The pages under `extra.redirects` in mkdocs.yml become redirects.
 """
 
 import logging
@@ -21,6 +23,13 @@ OUTSIDE = {
 }
 """Each file outside docs/, and its place on the site."""
 RELATIVE_LINK = re.compile(r"\[([^\[\]]*)\]\((?!\w+:)([^)#\s]+)(#[^)]*)?\)")
+REDIRECT = """<!doctype html>
+<meta charset="utf-8">
+<title>Redirect</title>
+<script>location.replace("{page}" + (location.hash || "{anchor}"))</script>
+<a href="{page}{anchor}">This page has moved.</a>
+"""
+"""A script, because a refresh tag would drop the anchor of the visitor's link."""
 
 logger = logging.getLogger("mkdocs.hooks.links")
 
@@ -28,6 +37,11 @@ logger = logging.getLogger("mkdocs.hooks.links")
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     for source, place in OUTSIDE.items():
         files.append(File.generated(config, str(place.relative_to(DOCS)), abs_src_path=str(source)))
+    for old, new in config.extra["redirects"].items():
+        path, mark, anchor = new.partition("#")
+        page = os.path.relpath(Path(path).with_suffix(".html"), Path(old).parent)
+        content = REDIRECT.format(page=page, anchor=mark + anchor)
+        files.append(File.generated(config, str(Path(old).with_suffix(".html")), content=content))
     return files
 
 

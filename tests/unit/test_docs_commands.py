@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.helpers.command_lines import parse
 from torchtitan_diloco.config.load import _Loader, take_config_file
@@ -212,9 +213,15 @@ def test_every_page_that_the_source_names_exists(folder: str) -> None:
     assert not wrong, "\n".join(wrong)
 
 
+@cache
+def redirects() -> dict[str, str]:
+    return yaml.safe_load((REPO / "mkdocs.yml").read_text())["extra"]["redirects"]
+
+
 @pytest.mark.parametrize("link", (REPO / "tests/unit/compat/printed_links.txt").read_text().split())
 def test_a_link_that_a_release_prints_still_leads_somewhere(link: str) -> None:
-    """`mkdocs build --strict` builds the same pages, and checks the targets of those that only forward."""
-    page, _, anchor = link.partition("#")
-    assert (REPO / page).is_file()
-    assert not anchor or anchor in anchors(REPO / page)
+    printed, _, printed_anchor = link.removeprefix("docs/").partition("#")
+    page, _, default_anchor = redirects().get(printed, printed).partition("#")
+    anchor = printed_anchor or default_anchor
+    assert (REPO / "docs" / page).is_file()
+    assert not anchor or anchor in anchors(REPO / "docs" / page)

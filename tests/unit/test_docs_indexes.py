@@ -10,8 +10,7 @@ DOCS, BENCHMARKS = REPO / "docs", REPO / "benchmarks"
 def test_the_index_lists_every_page():
     listed = {DOCS / link for link in re.findall(r"\]\(([\w/-]+\.md)\)", (DOCS / "index.md").read_text())}
     pages = {page for page in DOCS.rglob("*.md") if page.parent.name != "sites"}
-    forwarding = {page for page in pages if page.read_text().startswith("Moved to ")}
-    assert pages - forwarding - listed == {DOCS / "index.md"}
+    assert pages - listed == {DOCS / "index.md"}
 
 
 def test_every_reference_page_belongs_to_a_guide():
