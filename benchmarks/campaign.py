@@ -26,8 +26,8 @@ from statistics import fmean
 import torch
 from torch import nn
 
-from benchmarks.harness.virtual_network import Route, VirtualNetwork
-from benchmarks.harness.virtual_sites import Site, virtual_network
+from harness.sites import Site, virtual_network
+from harness.virtual_network import Route, VirtualNetwork
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig

@@ -31,8 +31,8 @@ import torch
 import torchft.coordination  # noqa: F401 - imported once, before the islands fork
 from torch import nn
 
-from benchmarks.emulated_wan import Wan
 from benchmarks.paired import machine, require_counts
+from harness.emulated_wan import Wan
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,

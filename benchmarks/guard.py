@@ -38,8 +38,9 @@ import torch
 
 from benchmarks.exchange import sides
 from benchmarks.exchange_sides import STEP, UNGUARDED, Clock, Shape
-from benchmarks.harness import loss_replay, recipe_guard
-from benchmarks.harness.guarded_runs import (
+from benchmarks.paired import interval, machine, order_of_turns, require_counts
+from harness import loss_replay, recipe_guard
+from harness.guarded_runs import (
     HARDEST,
     METHODS,
     Case,
@@ -51,8 +52,7 @@ from benchmarks.harness.guarded_runs import (
     run,
     times,
 )
-from benchmarks.harness.virtual_hub import VirtualRun
-from benchmarks.paired import interval, machine, order_of_turns, require_counts
+from harness.virtual_hub import VirtualRun
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.replica import Replica

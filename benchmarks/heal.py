@@ -28,8 +28,8 @@ from typing import Any
 
 import psutil
 
-from benchmarks.harness.real_run import LocalRun, local_run, write_config
 from benchmarks.paired import machine
+from harness.real_run import LocalRun, local_run, write_config
 from torchtitan_diloco.data.preparing.prepare import prepare
 
 PACE_S, SYNC_EVERY, SLACK_S = 1.0, 10, 2.0

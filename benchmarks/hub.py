@@ -25,8 +25,8 @@ from pathlib import Path
 import psutil
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from benchmarks.paired import interval, machine, order_of_turns, require_counts
+from harness.hub_islands import RUN, HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.net.hub_messages import SlotRecord

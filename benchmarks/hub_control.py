@@ -24,7 +24,7 @@ from typing import Any
 import torch
 import xxhash
 
-from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
+from harness.hub_islands import RUN, fragments_of, settings_of
 from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.exchange.hub_client.slots import POLL_S

@@ -33,11 +33,11 @@ import tomli_w
 import torch
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from benchmarks.harness.hub_islands import together
-from benchmarks.harness.measured_hub import MeasuredHub
-from benchmarks.harness.releases import REPO, extract
-from benchmarks.harness.scripted_islands import ScriptedIsland
 from benchmarks.paired import machine, order_of_turns, require_counts
+from harness.hub_islands import together
+from harness.measured_hub import MeasuredHub
+from harness.releases import REPO, extract
+from harness.scripted_islands import ScriptedIsland
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.outer import MergeConfig, MergeGroup, OuterConfig

@@ -28,8 +28,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.ports import free_port
 from benchmarks.paired import interval, machine, order_of_turns, require_counts, verdict
+from harness.ports import free_port
 from torchtitan_diloco.titan.version import V04, installed
 
 REPO = Path(__file__).parents[1]

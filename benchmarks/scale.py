@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.harness.releases import REPO
+from harness.releases import REPO
 
 SLOTS = 36_000
 FILES = 40_979  # of 11T tokens
@@ -51,7 +51,7 @@ class Arm:
 
     def call(self, function: str, *arguments: object) -> Cost:
         """Run a function of ``harness.scale_inputs``."""
-        script = REPO / "benchmarks/harness/scale_inputs.py"
+        script = REPO / "harness/scale_inputs.py"
         environment = os.environ | {
             "PYTHONPATH": str(self.checkout),
             "XDG_CACHE_HOME": str(self.folder / "cache"),

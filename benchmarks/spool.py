@@ -20,9 +20,9 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
-from benchmarks.harness.spool_mirror import Mirror, files
 from benchmarks.paired import machine
+from harness.hub_islands import RUN, HubIsland, together
+from harness.spool_mirror import Mirror, files
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts

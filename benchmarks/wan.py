@@ -40,8 +40,8 @@ from typing import Any
 
 import psutil
 
-from benchmarks.emulated_wan import DEVICE, QUEUE_S, Wan
 from benchmarks.paired import busy, machine
+from harness.emulated_wan import DEVICE, QUEUE_S, Wan
 from torchtitan_diloco import __version__
 from torchtitan_diloco.observe.reading import Event, EventTail, read_state
 

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
-from benchmarks.harness.virtual_sites import Site
 from benchmarks.quality_study.inner_loop import parameter_groups
 from benchmarks.quality_study.model import fast_products, register
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.compiled_step import compiled_step
 from benchmarks.speed_up.workloads import Weights, initial, workload
+from harness.sites import Site
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync.global_model import global_model

@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
-from benchmarks.emulated_wan import enter_namespace
 from benchmarks.speed_up.torchft_fragments import anchors, row_fragments
+from harness.emulated_wan import enter_namespace
 from torchtitan_diloco import cli, train
 from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.parameters import local_part

@@ -22,14 +22,14 @@ import msgspec
 import tomli_w
 from safetensors.torch import load_file
 
-from benchmarks.emulated_wan import Wan, address
-from benchmarks.harness.events import events
 from benchmarks.quality_study.settings import Settings, with_settings
 from benchmarks.speed_up import programs
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.results import Outcome
 from benchmarks.speed_up.workloads import held_out_loss, workload
 from benchmarks.wan import island_environment, write_tokens
+from harness.emulated_wan import Wan, address
+from harness.events import events
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.observe.tokens import TokenCounts, total

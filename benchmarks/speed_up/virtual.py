@@ -12,16 +12,16 @@ from typing import Any
 import torch
 from torchft.local_sgd import DiLoCo
 
-from benchmarks.harness.events import events
-from benchmarks.harness.virtual_clock import VirtualClock
-from benchmarks.harness.virtual_network import Route
-from benchmarks.harness.virtual_sites import Site, virtual_network
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.compiled_step import precision
 from benchmarks.speed_up.learner import Learner
 from benchmarks.speed_up.results import Outcome
 from benchmarks.speed_up.torchft_fragments import anchors, row_fragments
 from benchmarks.speed_up.workloads import Weights, batches, held_out_loss
+from harness.events import events
+from harness.sites import Site, virtual_network
+from harness.virtual_clock import VirtualClock
+from harness.virtual_network import Route
 from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.observe.tokens import total
 

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from benchmarks.harness.real_run import write_config
+from harness.real_run import write_config
 from tests.helpers.islands import run_to_the_end
 from tests.helpers.jobs import one_world
 from torchtitan_diloco.config.load import load_config

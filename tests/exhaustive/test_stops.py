@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers.jobs import STREAMING, Cluster, Killed, asked_when, one_world
 from tests.helpers.seeds import replayed_by, single_seeds
 from tests.helpers.tiers import slow, sweep

@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.hub_islands import together
+from harness.hub_islands import together
 from tests.golden.compare import check_run
 from tests.golden.island import Case, Island, Plan, paces, slots_of
 from tests.golden.reference import Result

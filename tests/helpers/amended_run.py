@@ -4,7 +4,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.golden.compare import rounds
 from tests.golden.turns import Crashed, Turns
 from tests.helpers.constant_step_island import Pacer

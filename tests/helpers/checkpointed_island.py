@@ -10,7 +10,7 @@ from typing import Any
 import psutil
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import islands, tiny
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint import saving

@@ -7,8 +7,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from benchmarks.harness.virtual_network import Route
-from benchmarks.harness.virtual_sites import Site
+from harness.sites import Site
+from harness.virtual_network import Route
 from tests.helpers.decoupled import Toy, config_of
 from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.config.schema.outer import OuterConfig

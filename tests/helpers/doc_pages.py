@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from benchmarks.harness.real_run import offline
+from harness.real_run import offline
 from tests.helpers.timeouts import HANG_S
 
 DOCS = Path(__file__).parents[2] / "docs"

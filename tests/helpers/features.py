@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from benchmarks.harness import hub_islands
-from benchmarks.harness.hub_islands import HubIsland
-from benchmarks.harness.threaded_run import serving
+from harness import hub_islands
+from harness.hub_islands import HubIsland
+from harness.threaded_run import serving
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.outer.features import FEATURES, Feature

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.ports import free_port
+from harness.ports import free_port
 from tests.helpers.timeouts import HANG_S
 
 REPO = Path(__file__).parents[2]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import islands
 from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config

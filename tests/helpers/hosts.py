@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from benchmarks.emulated_wan import Wan
+from harness.emulated_wan import Wan
 from tests.helpers.wan import REPO
 
 # Arguments: host name, the host's folder, three shared folders (which may be below /tmp), and the command.

@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.harness.hub_islands import RUN
+from harness.hub_islands import RUN
 from tests.helpers.timeouts import port_of
 
 REPO = Path(__file__).parents[2]

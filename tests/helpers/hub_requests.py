@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.harness.hub_islands import RUN, delta_of, fragments_of, settings_of
+from harness.hub_islands import RUN, delta_of, fragments_of, settings_of
 from torchtitan_diloco.config.schema.diloco import CodecConfig
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import Timeouts

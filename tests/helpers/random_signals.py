@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import islands, tiny
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.observe.reading import read_state

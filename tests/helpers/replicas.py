@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torchft.coordination import LighthouseServer
 
-from benchmarks.harness.ports import free_port
+from harness.ports import free_port
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger

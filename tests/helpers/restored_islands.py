@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.methods import method_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig

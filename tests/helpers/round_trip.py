@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.events import events
+from harness.events import events
 from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches

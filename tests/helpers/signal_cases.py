@@ -19,8 +19,8 @@ import torch
 from torch.utils.data import IterableDataset
 from torchtitan.components.dataloader import ParallelAwareDataloader
 
-from benchmarks.harness.events import events
-from benchmarks.harness.ports import free_port
+from harness.events import events
+from harness.ports import free_port
 from tests.helpers import tiny
 from tests.helpers.jobs import EndlessLoader
 from tests.helpers.phase_faults import FaultyDrainFlag, inject_fault

@@ -19,7 +19,7 @@ from torchtitan.distributed.pipeline_parallel import pipeline_llm
 from torchtitan.models import llama3
 from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
 
-from benchmarks.harness.ports import free_port
+from harness.ports import free_port
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import BaseDataLoader, ModelSpec, Trainer

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from benchmarks.harness.real_run import REPO, offline
+from harness.real_run import REPO, offline
 from tests.helpers.timeouts import HANG_S
 
 

@@ -15,7 +15,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from benchmarks.harness.real_run import offline
+from harness.real_run import offline
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "build_env.sh"
 

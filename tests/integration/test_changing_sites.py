@@ -10,9 +10,9 @@ import tomllib
 import pytest
 import tomli_w
 
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.ports import free_port
-from benchmarks.harness.real_run import REPO, HandStarted, offline
+from harness.hub_islands import RUN
+from harness.ports import free_port
+from harness.real_run import REPO, HandStarted, offline
 from tests.helpers.event_schema import problems
 from torchtitan_diloco.cli import amend
 from torchtitan_diloco.cli import eval as eval_command

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.real_run import LocalRun, local_run, write_config
+from harness.real_run import LocalRun, local_run, write_config
 
 PLAN = """
 duration_s = 110

@@ -15,8 +15,8 @@ from torch._dynamo.backends.debugging import aot_eager
 from torch.nn.attention import flex_attention
 from torchtitan.models.common import attention
 
-from benchmarks.harness.events import events
-from benchmarks.harness.real_run import REPO
+from harness.events import events
+from harness.real_run import REPO
 from tests.helpers import held_out_run
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.titan import cpu

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.emulated_wan import Wan
+from harness.emulated_wan import Wan
 from tests.helpers.wan import needs_root, running
 
 pytestmark = pytest.mark.slow

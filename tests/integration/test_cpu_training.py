@@ -13,7 +13,7 @@ from torchtitan.models import llama3
 from torchtitan.models.common import decoder
 from torchtitan.models.common.attention import get_causal_mask_mod
 
-from benchmarks.harness.ports import free_port
+from harness.ports import free_port
 from tests.helpers import tiny
 
 REPO = Path(__file__).parents[2]

@@ -2,7 +2,7 @@
 
 import re
 
-from benchmarks.harness.real_run import RunFolder
+from harness.real_run import RunFolder
 from tests.helpers.doc_pages import blocks, follow
 from torchtitan_diloco.config.load import load_config
 

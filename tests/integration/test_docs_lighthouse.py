@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import RunFolder, offline
+from harness.hub_islands import RUN
+from harness.real_run import RunFolder, offline
 from tests.helpers.doc_pages import blocks, commands, follow
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.timeouts import HANG_S, until

@@ -9,8 +9,8 @@ import urllib.request
 
 import pytest
 
-from benchmarks.harness.events import events
-from benchmarks.harness.real_run import offline
+from harness.events import events
+from harness.real_run import offline
 from tests.helpers.doc_pages import blocks, commands, follow
 from tests.helpers.ledgers import merged_samples
 from tests.helpers.timeouts import HANG_S

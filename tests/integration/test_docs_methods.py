@@ -2,7 +2,7 @@
 
 import re
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers.doc_pages import blocks, follow
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers.doc_pages import blocks, follow
 from torchtitan_diloco.cli import validate
 

@@ -8,7 +8,7 @@ import sys
 import psutil
 import pytest
 
-from benchmarks.emulated_wan import Link, Wan
+from harness.emulated_wan import Link, Wan
 from tests.helpers.timeouts import HANG_S, until_ready
 from tests.helpers.wan import REPO, needs_root, running
 
@@ -103,7 +103,7 @@ def test_the_host_is_unreachable(wan):
 
 def test_nothing_is_left_when_its_owner_is_killed(tmp_path):
     code = (
-        "from benchmarks.emulated_wan import Wan; import subprocess, time\n"
+        "from harness.emulated_wan import Wan; import subprocess, time\n"
         "wan = Wan(sites=2)\n"
         "print(wan.pid, flush=True)\n"
         "time.sleep(60)\n"

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.held_out_run import add_source, evaluate, text_dataset, validations, write_run
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import REPO, offline
+from harness.real_run import REPO, offline
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.helpers.wheel import install
 from torchtitan_diloco import api

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from benchmarks.harness.real_run import local_run, write_config
+from harness.real_run import local_run, write_config
 
 HEARTBEAT_S, PACE_S, FROZEN_S = 3.0, 0.2, 20.0
 SLACK_S = 4.0  # the same as for a crash; nine processes share two cores

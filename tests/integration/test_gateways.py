@@ -11,9 +11,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from benchmarks.harness.events import events
-from benchmarks.harness.ports import free_port
-from benchmarks.harness.real_run import CONFIG, local_run
+from harness.events import events
+from harness.ports import free_port
+from harness.real_run import CONFIG, local_run
 from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.unit.compat import scenario

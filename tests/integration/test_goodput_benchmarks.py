@@ -6,9 +6,9 @@ import sys
 from torchft.coordination import LighthouseServer
 
 from benchmarks import wan
-from benchmarks.harness.events import events
-from benchmarks.harness.ports import free_port
-from benchmarks.harness.real_run import write_config
+from harness.events import events
+from harness.ports import free_port
+from harness.real_run import write_config
 from tests.helpers.timeouts import until_ready
 from tests.helpers.wan import needs_root
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from benchmarks.harness.real_run import REPO, local_run, traces_of_ours, write_config
+from harness.real_run import REPO, local_run, traces_of_ours, write_config
 from tests.helpers.event_schema import problems
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.data.auditing.run_audit import audit_run

@@ -9,10 +9,10 @@ from unittest import mock
 import psutil
 import pytest
 
-from benchmarks.harness import real_run
-from benchmarks.harness.events import events
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import REPO, HandStarted, local_run, write_config
+from harness import real_run
+from harness.events import events
+from harness.hub_islands import RUN
+from harness.real_run import REPO, HandStarted, local_run, write_config
 from tests.helpers import event_schema, hub_process
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess

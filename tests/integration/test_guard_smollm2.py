@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import event_schema
 from tests.integration import test_smollm2
 from tests.integration.test_smollm2 import model  # noqa: F401 - a fixture

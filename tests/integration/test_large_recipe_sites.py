@@ -7,8 +7,8 @@ import tomllib
 import pytest
 import tomli_w
 
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import REPO, HandStarted
+from harness.hub_islands import RUN
+from harness.real_run import REPO, HandStarted
 from tests.helpers.certificates import make_certificates
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess

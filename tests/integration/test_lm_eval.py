@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.real_run import REPO
+from harness.real_run import REPO
 from tests.helpers import held_out_run, tiny
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import local_run, write_config
+from harness.real_run import local_run, write_config
 
 SYNC_EVERY, PACE_S = 150, 0.2
 LONGEST_S = 10.0

@@ -6,8 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import REPO, HandStarted, write_config
+from harness.hub_islands import RUN
+from harness.real_run import REPO, HandStarted, write_config
 from tests.helpers.chats import save_tokenizer
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess

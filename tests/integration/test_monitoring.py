@@ -3,7 +3,7 @@
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from benchmarks.harness.real_run import local_run, write_config
+from harness.real_run import local_run, write_config
 from tests.helpers.event_schema import problems
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.status import run_status

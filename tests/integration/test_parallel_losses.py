@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers.forked_ranks import facts, run_cases
 
 PIPELINE = {"parallelism.pipeline_parallel_degree": 2, "parallelism.pipeline_parallel_microbatch_size": 2}

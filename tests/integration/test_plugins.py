@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from benchmarks.harness.ports import free_port
-from benchmarks.harness.real_run import local_run, offline, traces_of_ours, write_config
+from harness.ports import free_port
+from harness.real_run import local_run, offline, traces_of_ours, write_config
 from tests.helpers.plugins import FILES, PAGE, write_package
 from torchtitan_diloco.checkpoint.milestones import milestones
 from torchtitan_diloco.checkpoint.outer import read_outer

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import HandStarted, offline, traces_of_ours, write_config
+from harness.hub_islands import RUN
+from harness.real_run import HandStarted, offline, traces_of_ours, write_config
 from tests.helpers import event_schema
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.timeouts import port_of

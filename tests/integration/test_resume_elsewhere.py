@@ -12,8 +12,8 @@ import pytest
 import torch
 from torchft.coordination import LighthouseServer
 
-from benchmarks.harness.events import events
-from benchmarks.harness.ports import free_port
+from harness.events import events
+from harness.ports import free_port
 from tests.helpers.checkpointed_island import EVERY, SAVE_EVERY, steps_trained
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, checkpoints

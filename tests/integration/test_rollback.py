@@ -12,8 +12,8 @@ from typing import ClassVar
 
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
-from benchmarks.harness.threaded_run import ThreadIsland, serving
+from harness.event_logs import EventLog
+from harness.threaded_run import ThreadIsland, serving
 from tests.helpers.counting_sites import TOKENS, Counting
 from tests.helpers.decoupled import config_of
 from tests.helpers.timeouts import HANG_S, until

@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from benchmarks.harness.real_run import local_run, write_config
+from harness.real_run import local_run, write_config
 from tests.helpers import event_schema
 from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.checkpoint.milestones import milestones

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import offline, write_config
+from harness.real_run import offline, write_config
 from tests.helpers.disks import small_disk
 from tests.helpers.timed_command import Finished, TimedCommand
 from torchtitan_diloco.data.preparing.prepare import prepare

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import local_run, write_config
+from harness.real_run import local_run, write_config
 from tests.helpers.held_out_run import evaluate
 from tests.helpers.ledgers import merged_samples
 from torchtitan_diloco.data.auditing.run_audit import audit_run

@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from benchmarks.harness.real_run import HandStarted, local_run, write_config
+from harness.real_run import HandStarted, local_run, write_config
 from tests.helpers.event_schema import problems
 from tests.integration.exchange.conftest import serve
 from torchtitan_diloco.data.auditing.run_audit import audit_run

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import HandStarted, offline, traces_of_ours, write_config
+from harness.real_run import HandStarted, offline, traces_of_ours, write_config
 from tests.golden.compare import check_run, read_send
 from tests.golden.reference import Outer
 from tests.helpers import event_schema

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import LocalRun, local_run, write_config
+from harness.real_run import LocalRun, local_run, write_config
 from tests.helpers.event_schema import problems
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import LocalRun, local_run, offline, write_config
+from harness.real_run import LocalRun, local_run, offline, write_config
 from tests.helpers import event_schema
 from tests.helpers.timeouts import HANG_S
 

@@ -4,8 +4,8 @@ from contextlib import ExitStack, chdir
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import HandStarted, write_config
+from harness.hub_islands import RUN
+from harness.real_run import HandStarted, write_config
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.cli import dispatch

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.real_run import LocalRun, local_run, traces_of_ours, write_config
+from harness.real_run import LocalRun, local_run, traces_of_ours, write_config
 from tests.helpers import event_schema
 
 pytestmark = [pytest.mark.timed, pytest.mark.real_processes]

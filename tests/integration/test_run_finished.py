@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import local_run, write_config
+from harness.real_run import local_run, write_config
 from tests.helpers import event_schema
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from benchmarks.harness.real_run import LocalRun, local_run, write_config
+from harness.real_run import LocalRun, local_run, write_config
 
 SYNC_EVERY, PACE_S = 5, 0.2
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.harness.real_run import local_run, write_config
+from harness.real_run import local_run, write_config
 from tests.helpers import event_schema
 from torchtitan_diloco.cli import dispatch
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from benchmarks.harness.real_run import QUICKSTART, LocalRun, local_run
+from harness.real_run import QUICKSTART, LocalRun, local_run
 from tests.helpers import event_schema
 
 STEPS, INTERVAL = 40, 25

@@ -5,7 +5,7 @@ import json
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from benchmarks.harness.real_run import local_run, traces_of_ours, write_config
+from harness.real_run import local_run, traces_of_ours, write_config
 from torchtitan_diloco.checkpoint.commit_marker import checkpoints
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data.auditing.run_audit import audit_run

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import LocalRun, local_run, write_config
+from harness.real_run import LocalRun, local_run, write_config
 from tests.helpers import event_schema
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 

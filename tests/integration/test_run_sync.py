@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from torchft.coordination import LighthouseServer
 
-from benchmarks.harness.real_run import (
+from harness.real_run import (
     QUICKSTART,
     HandStarted,
     LocalRun,

@@ -7,7 +7,7 @@ import sys
 import pytest
 from safetensors.torch import load_file
 
-from benchmarks.harness.real_run import local_run, offline, write_config
+from harness.real_run import local_run, offline, write_config
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 
 pytestmark = pytest.mark.quick

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.harness.real_run import local_run, traces_of_ours, write_config
+from harness.real_run import local_run, traces_of_ours, write_config
 
 pytestmark = pytest.mark.ci
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import chats, round_trip
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -8,8 +8,8 @@ import pytest
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-from benchmarks.harness.events import events
-from benchmarks.harness.ports import free_port
+from harness.events import events
+from harness.ports import free_port
 from tests.helpers import event_schema
 from tests.helpers.checkpointed_island import on_ranks, several, train
 from tests.helpers.forked_ranks import facts, run_cases

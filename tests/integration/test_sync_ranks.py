@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from benchmarks.harness.ports import free_port
+from harness.ports import free_port
 from tests.helpers import gradient_sync_cases
 from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.replicas import lighthouse

@@ -11,7 +11,7 @@ import psutil
 import pytest
 from safetensors.torch import load_file
 
-from benchmarks.harness.real_run import HandStarted, offline
+from harness.real_run import HandStarted, offline
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.helpers.own_config import write_project
 from tests.helpers.timeouts import HANG_S

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.emulated_wan import Wan
-from benchmarks.harness.events import events
+from harness.emulated_wan import Wan
+from harness.events import events
 from tests.helpers.hosts import on_host
 from tests.helpers.site_proxies import PlainProxy
 from tests.helpers.wan import needs_root, running

@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from benchmarks.harness.real_run import REPO, HandStarted, write_config
+from harness.real_run import REPO, HandStarted, write_config
 from tests.helpers import held_out_run
 from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import LighthouseProcess

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import REPO, RunFolder, offline
+from harness.real_run import REPO, RunFolder, offline
 from tests.helpers.wheel import install
 
 STEPS = 20

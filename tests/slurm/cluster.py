@@ -18,7 +18,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.harness.ports import free_port
+from harness.ports import free_port
 from torchtitan_diloco.process import die_with_parent
 
 DAEMONS = ("munged", "mungekey", "slurmctld", "slurmd", "srun")

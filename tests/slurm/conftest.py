@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import write_config
+from harness.real_run import write_config
 from tests.slurm.cluster import Cluster, missing
 from tests.slurm.login_node import LoginNode
 from torchtitan_diloco.data.preparing.prepare import prepare

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.harness.real_run import REPO, RunFolder, offline
+from harness.real_run import REPO, RunFolder, offline
 from tests.slurm.cluster import Cluster
 
 SITE = """

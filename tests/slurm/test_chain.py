@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from benchmarks.harness.real_run import CLOSED, traces_of_ours
+from harness.real_run import CLOSED, traces_of_ours
 from tests.slurm.login_node import ALONE, LoginNode, SlurmRun
 
 STEPS = 100

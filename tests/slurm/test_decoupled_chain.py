@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import write_config
+from harness.hub_islands import RUN
+from harness.real_run import write_config
 from tests.helpers.hub_process import HubProcess
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import LoginNode

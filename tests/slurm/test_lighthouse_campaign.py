@@ -15,7 +15,7 @@ import tomli_w
 import torch
 from safetensors.torch import load_file
 
-from benchmarks.harness.real_run import offline
+from harness.real_run import offline
 from tests.helpers.doc_pages import blocks, commands
 from tests.helpers.timeouts import HANG_S, until
 from tests.slurm.login_node import LoginNode

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import write_config
+from harness.real_run import write_config
 from tests.slurm.cluster import FAKETIME, Cluster
 from tests.slurm.login_node import LoginNode, SlurmRun
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import psutil
 import pytest
 
-from benchmarks.harness.real_run import write_config
+from harness.real_run import write_config
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import LoginNode, SlurmRun
 

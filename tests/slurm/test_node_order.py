@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import write_config
+from harness.real_run import write_config
 from tests.helpers.fake_slurm import options
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import LoginNode

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from benchmarks.harness.real_run import REPO, RunFolder, offline
+from harness.real_run import REPO, RunFolder, offline
 from tests.helpers.wheel import install
 from tests.slurm.tutorial import Shell, blocks
 

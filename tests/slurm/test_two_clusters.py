@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.emulated_wan import Wan
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import write_config
+from harness.emulated_wan import Wan
+from harness.hub_islands import RUN
+from harness.real_run import write_config
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
 from tests.slurm.cluster import FAKETIME, Cluster

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN
+from harness.hub_islands import RUN
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.slurm.login_node import LoginNode

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.harness.real_run import REPO, RunFolder
+from harness.real_run import REPO, RunFolder
 from tests.helpers.bucket import Bucket
 from tests.helpers.timeouts import HANG_S
 from tests.helpers.webhook import webhook

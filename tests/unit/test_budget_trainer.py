@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers.checkpointed_island import EVERY, train
 
 STEP_TOKENS = 16

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.harness.real_run import offline
+from harness.real_run import offline
 
 pytestmark = [
     pytest.mark.ci,

@@ -55,6 +55,7 @@ RANK = {
     "durations": 1,
     "errors": 1,
     "process": 1,
+    "runtime": 1,
     "standalone": 1,
     "units": 1,
     "__init__": 1,
@@ -230,8 +231,15 @@ def test_packages_whose_private_state_the_hub_uses_are_capped_at_the_tested_vers
     assert Version(version(name)) < Version(limit)
 
 
-def test_benchmarks_do_not_import_tests():
-    assert [p.name for p in (ROOT.parent / "benchmarks").rglob("*.py") if "from tests" in p.read_text()] == []
+@pytest.mark.parametrize("folder", ["benchmarks", "harness"])
+def test_only_tests_import_tests(folder):
+    assert [p.name for p in (ROOT.parent / folder).rglob("*.py") if "from tests" in p.read_text()] == []
+
+
+def test_simulated_code_takes_time_and_threads_from_the_runtime():
+    simulated = tuple(f"{PACKAGE}.{name}" for name in ("exchange", "semi_sync", "hub.core", "hub.spool"))
+    imports = [(m, i.name) for m in MODULES if starts_with(m, simulated) for i in IMPORTS[m]]
+    assert [each for each in imports if starts_with(each[1], ("time", "threading"))] == []
 
 
 def test_the_parts_of_the_hub_import_downwards():

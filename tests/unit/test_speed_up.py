@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.harness.releases import REPO
 from benchmarks.speed_up import arms, report
 from benchmarks.speed_up.__main__ import main
 from benchmarks.speed_up.arms import ALONE, FLEET, RATE, SMALL_FLEET, STEPS, TORCHFT, Run, TorchFTSchedule
 from benchmarks.speed_up.comparison import SEEDS, TUNING_SEED, Comparison
 from benchmarks.speed_up.results import PUBLISHED, REAL, VIRTUAL, Results
 from benchmarks.speed_up.search import SEARCHES, START, climb
+from harness.releases import REPO
 from tests.helpers.speed_up import in_corpus_folder  # noqa: F401
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.load import load_config
@@ -150,7 +150,7 @@ def test_the_fleet_has_the_method_of_the_recipe():
 
 
 def test_fragments_take_turns_on_the_hubs_link():
-    from benchmarks.harness.virtual_network import VirtualNetwork
+    from harness.virtual_network import VirtualNetwork
 
     network = VirtualNetwork(lease_s=30.0)
     network.hub_link_s = 2.0

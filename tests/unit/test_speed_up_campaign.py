@@ -4,7 +4,6 @@ from functools import partial
 
 import pytest
 
-from benchmarks.harness.releases import REPO
 from benchmarks.speed_up.campaign import comparison, report
 from benchmarks.speed_up.campaign.__main__ import main
 from benchmarks.speed_up.campaign.arms import (
@@ -23,6 +22,7 @@ from benchmarks.speed_up.campaign.calendar import Calendar
 from benchmarks.speed_up.comparison import SEEDS
 from benchmarks.speed_up.report import settings_table
 from benchmarks.speed_up.results import Results
+from harness.releases import REPO
 from tests.helpers.speed_up import in_corpus_folder  # noqa: F401
 from tests.helpers.wan import needs_root
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from benchmarks.harness.real_run import REPO
+from harness.real_run import REPO
 from tests.helpers.tiers import TIERS
 
 pytestmark = pytest.mark.ci

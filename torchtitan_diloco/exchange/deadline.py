@@ -1,7 +1,8 @@
 """A timeout that counts from the last progress."""
 
-import time
 from collections.abc import Callable
+
+from torchtitan_diloco.runtime import time
 
 
 class Deadline:

@@ -4,8 +4,9 @@ Islands notice a stop request only between inner steps. If one left immediately,
 without it. On resume it would be behind and lose the training since its last slot.
 """
 
-import time
 from collections.abc import Callable
+
+from torchtitan_diloco.runtime import time
 
 TOGETHER_S = 2.0
 """Allowed skew between the islands' stop signals, in addition to the current inner step."""

@@ -6,7 +6,6 @@ faults are scripted per message (a *boundary*), so that every point at which som
 
 import heapq
 import itertools
-import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -36,6 +35,7 @@ from torchtitan_diloco.outer.lineage import is_superseded, several_ends
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, to_hold
+from torchtitan_diloco.runtime import threading
 
 TICK_S = 1.0
 DETECT_S = 2.0  # from a crash to the others' new membership

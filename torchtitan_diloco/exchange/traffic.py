@@ -1,8 +1,8 @@
 """Network traffic accounting for open slots."""
 
-import threading
-import time
 from collections.abc import Callable
+
+from torchtitan_diloco.runtime import threading, time
 
 QUIET_S = 5.0  # shortest transfer pause that is reported
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 
 import msgspec
 from starlette.requests import Request
@@ -19,6 +18,7 @@ from torchtitan_diloco.net.rollbacks import CANNOT_SKIP, ROUTE, History, Rollbac
 from torchtitan_diloco.outer.description import leases_of
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import is_discarded, rollbacks_of, rolled_back, unsupported
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,6 @@ to and from the service or its workers, which need no access to the folder.
 import asyncio
 import json
 import logging
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -41,6 +40,7 @@ from torchtitan_diloco.net.spool_files import (
 )
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

@@ -1,9 +1,10 @@
 """Daemon threads with futures. Unlike an executor's threads, one that waits for a dead peer cannot block the exit."""
 
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
+
+from torchtitan_diloco.runtime import threading
 
 T = TypeVar("T")
 

@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import time
 from collections.abc import Callable
 from pathlib import Path
 from threading import Lock
@@ -11,6 +10,7 @@ from typing import Any
 
 from torchtitan_diloco.durable import Lines, write_whole
 from torchtitan_diloco.errors import unwritable
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,6 @@
 """Work out what a join or heal has changed, and at which step the island continues."""
 
 import math
-import time
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
@@ -10,6 +9,7 @@ from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.rollback import Rollback, generation_of
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.pending import PendingSync
 
 LAG_S = 5.0

@@ -6,7 +6,6 @@ however. A *comparison* therefore evaluates the anchors on the same batches, whi
 
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from torchtitan_diloco.outer.outliers import MIN_HISTORY
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Losses, Setup
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 

@@ -1,7 +1,6 @@
 """The rule by which an island recovers when its work is no longer merged through the hub."""
 
 import logging
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -11,6 +10,7 @@ from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import NEVER_MERGED, UNMERGED
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
 
 logger = logging.getLogger(__name__)

@@ -2,9 +2,7 @@
 
 import logging
 import math
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import wait
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields, replace
 from functools import partial
@@ -26,6 +24,7 @@ from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import ARITHMETIC, OuterState
+from torchtitan_diloco.runtime import futures, time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.counters import WorkCounters
@@ -226,7 +225,7 @@ class Session:
     def start(self, call: Callable[..., Joined], *arguments: Any) -> Callable[[], Joined | None]:
         """Make a blocking call in the background, and return a function that polls it."""
         future = in_background(call, *arguments)
-        return lambda: future.result() if wait([future], timeout=POLL_S).done else None
+        return lambda: future.result() if futures.wait([future], timeout=POLL_S).done else None
 
     def start_loading(
         self,

@@ -2,7 +2,6 @@
 
 import logging
 import math
-import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import wait
 from dataclasses import dataclass, replace
@@ -21,6 +20,7 @@ from torchtitan_diloco.outer.outcome import IDLE, Failure
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.state import OuterStepResult
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.counters import WorkCounters

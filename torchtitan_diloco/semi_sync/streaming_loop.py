@@ -1,6 +1,5 @@
 """The life cycle of a pending sync on all ranks: send, wait, finalize or withdraw. Shared by DiLoCo-style methods."""
 
-import time
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
@@ -9,6 +8,7 @@ from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.data_path import Gather
 from torchtitan_diloco.observe.tokens import Cause
 from torchtitan_diloco.outer.delta import PseudoGradient
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.entry_plan import Situation
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls

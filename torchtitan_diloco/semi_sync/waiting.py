@@ -1,7 +1,6 @@
 """Wait for external events on all ranks together, so that no rank times out in a collective."""
 
 import logging
-import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -10,6 +9,7 @@ from torchtitan_diloco.island.background import in_background as in_background
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

@@ -14,14 +14,14 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
-from benchmarks.emulated_wan import Wan
-from benchmarks.harness.events import events
 from benchmarks.speed_up import programs, real
 from benchmarks.speed_up.campaign import final_model, jobs
 from benchmarks.speed_up.campaign.arms import ALONE, HOUR_S, SAVE_EVERY, STOCK, Campaign
 from benchmarks.speed_up.comparison import SEEDS
 from benchmarks.speed_up.results import Outcome
 from benchmarks.speed_up.workloads import held_out_loss
+from harness.emulated_wan import Wan
+from harness.events import events
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError

@@ -12,7 +12,7 @@ import xxhash
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from benchmarks.harness.hub_islands import RUN
+from harness.hub_islands import RUN
 from tests.helpers.asgi import Answer, ask
 from tests.helpers.hub_requests import (
     SIZES,

@@ -10,7 +10,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
+from harness.hub_islands import RUN, fragments_of, settings_of
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
 from torchtitan_diloco.exchange.hub_client import spool as spool_link
 from torchtitan_diloco.exchange.hub_client.spool import SpoolLink

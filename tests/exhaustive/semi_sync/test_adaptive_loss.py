@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.harness.guarded_runs import Case, Island, Learner, Result, run
+from harness.guarded_runs import Case, Island, Learner, Result, run
 
 pytestmark = pytest.mark.slow
 

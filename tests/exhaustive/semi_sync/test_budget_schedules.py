@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from tests.helpers.seeds import single_seeds
 

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.sites import virtual_network
 from tests.helpers.leasing_sites import ELASTIC, LeasingFleet, Marking, chain, source
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.data.auditing.leased import committed_positions

@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 import torch
 
-from benchmarks.harness import recipe_guard
-from benchmarks.harness.events import events
-from benchmarks.harness.guarded_runs import (
+from harness import recipe_guard
+from harness.events import events
+from harness.guarded_runs import (
     HARDEST,
     METHODS,
     Case,
@@ -21,8 +21,8 @@ from benchmarks.harness.guarded_runs import (
     run,
     times,
 )
-from benchmarks.harness.virtual_hub import setup_of
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.sites import virtual_network
+from harness.virtual_hub import setup_of
 from tests.helpers import event_schema
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from tests.helpers.gossip import config_of, islands_of, run_all

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.harness.events import events
-from benchmarks.harness.virtual_feed import LeasedFeed
-from benchmarks.harness.virtual_network import Route
-from benchmarks.harness.virtual_sites import Site, virtual_network
+from harness.events import events
+from harness.sites import Site, virtual_network
+from harness.virtual_feed import LeasedFeed
+from harness.virtual_network import Route
 from tests.helpers.leasing_sites import ELASTIC, source
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import IslandConfig

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.config.schema.outer import CodecConfig

@@ -14,7 +14,7 @@ from unittest import mock
 import numpy as np
 import torch
 
-from benchmarks.harness.virtual_sites import Site
+from harness.sites import Site
 from tests.helpers.leasing_sites import ELASTIC
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS, STEP_S, TRANSPORT, GlooNetwork
 from tests.helpers.liveness.search import Marking

@@ -16,8 +16,7 @@ import httpx
 import torch
 from greenlet import getcurrent
 
-from benchmarks.harness.virtual_sites import TIMED
-from tests.helpers.liveness.threads import Condition, ProcessClock
+from harness.clock import Condition, ProcessClock
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo import progress_marks
@@ -261,17 +260,7 @@ class GlooNetwork:
             stack.enter_context(mock.patch.multiple(module, **values))
 
         clock = self.clock
-        threaded = ("membership", "peer_links", "primary", "slot_exchange", "state_transfer")
-        for name in (
-            *TIMED,
-            "semi_sync.waiting",
-            *(GLOO + n for n in (*threaded, "connection", "rendezvous")),
-        ):
-            patch(name, time=clock)
-        threading = clock.threading()
-        threading.Lock, threading.Condition = nullcontext, partial(NotifiedCondition, clock)
-        for name in threaded:
-            patch(GLOO + name, threading=threading)
+        stack.enter_context(clock.installed(Condition=NotifiedCondition))
         for name in ("peer_links", "rendezvous", "transport"):
             patch(GLOO + name, PeerClient=partial(Client, self))
         patch(GLOO + "transport", ControlServer=partial(Server, self), advertised=lambda *_: "host")
@@ -286,7 +275,7 @@ class GlooNetwork:
             GLOO + "connection",
             PauseDetector=lambda *_, **__: SimpleNamespace(start=bool, stop=bool, stopped=bool),
         )
-        patch("semi_sync.session", in_background=clock.in_background, wait=clock.wait, POLL_S=2.0)
+        patch("semi_sync.session", POLL_S=2.0)
         # Rarer polls save time.
         patch("semi_sync.streaming_gateway", POLL_S=2.0)
         patch(GLOO + "rendezvous", RETRY_S=2.0, LOOK_S=0.5)

@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from benchmarks.harness.virtual_feed import LeasedFeed
-from benchmarks.harness.virtual_sites import Site
+from harness.sites import Site
+from harness.virtual_feed import LeasedFeed
 from tests.helpers.decoupled import config_of
 from tests.helpers.leasing_sites import ELASTIC, source
 from torchtitan_diloco.config.schema.outer import OuterConfig

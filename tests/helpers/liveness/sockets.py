@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from unittest import mock
 
-from benchmarks.harness.virtual_network import Killed
+from harness.virtual_network import Killed
 from tests.helpers.certificates import HOST, make_certificates
 from tests.helpers.liveness.proxy import ACTIONS, PHASES, FaultyProxy
 from tests.helpers.timeouts import HANG_S

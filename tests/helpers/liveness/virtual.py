@@ -15,12 +15,10 @@ from unittest import mock
 
 import torch
 
-from benchmarks.harness.virtual_network import MemoryStore, route
-from benchmarks.harness.virtual_sites import TIMED
-from tests.helpers.liveness.threads import ProcessClock
+from harness.clock import ProcessClock
+from harness.virtual_network import MemoryStore, route
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.hub_client.http import REQUEST_S
-from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core.coordinator import Hub
@@ -38,8 +36,6 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.sites.site_folder import SPOOL_PATIENCE_S
 
 CLIENT = "exchange.hub_client."
-THREADED = [CLIENT + name for name in ("connection", "follower", "session", "shutdown", "slots", "spool")]
-ALSO_TIMED = (CLIENT + "spool", "hub.spool", "semi_sync.methods.decoupled.gateway")
 STEP_S = 2.0
 POLL_S = 1.0  # of the hub and of both ends of a spool; four times the product's, to save time
 LEASE_S = 12.0
@@ -203,9 +199,7 @@ class Way:
         return IslandConfig(id=self.island, **self.deployment.timeouts)
 
     def transport(self, island, merge):
-        transport, now = self._build(island, merge), self.deployment.clock.monotonic
-        transport._connection.retry_policy._now = now
-        transport._slots._withdrawal = WithdrawalTimeout(transport.withdraw_s, now)
+        transport = self._build(island, merge)
         transport._session._overdue = True  # the first job does not wait for the others
         return transport
 
@@ -327,13 +321,9 @@ class VirtualDeployment:
                 raise OSError(errno.ENOSPC, "No space left on device")
             (final() if final else path).write_bytes(data)
 
-        for name in (*TIMED, *ALSO_TIMED):
-            patch(name, time=self.clock)
-        for name in THREADED:
-            patch(name, threading=self.clock.threading())
+        stack.enter_context(self.clock.installed())
         for name in ("hub.spool", "hub.rollbacks"):
             patch(name, asyncio=SimpleNamespace(to_thread=at_once, Lock=mock.Mock))
-        patch("semi_sync.session", in_background=self.clock.in_background, wait=self.clock.wait)
         for name, pauses in PAUSES.items():
             module = importlib.import_module(f"torchtitan_diloco.{name}")
             patch(name, **{pause: self._slowdown * getattr(module, pause) for pause in pauses})

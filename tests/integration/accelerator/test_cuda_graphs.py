@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from benchmarks.harness.events import events
-from benchmarks.harness.hub_islands import RUN
+from harness.events import events
+from harness.hub_islands import RUN
 from tests.helpers import held_out_run, islands
 from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.hub_process import HubProcess

@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from benchmarks.harness.real_run import HandStarted, offline, write_config
+from harness.real_run import HandStarted, offline, write_config
 from tests.helpers.timeouts import HANG_S, until, until_ready
 from torchtitan_diloco.net.reachability import why_unreachable
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.emulated_wan import Wan
+from harness.emulated_wan import Wan
 from tests.helpers.gateway_process import GatewayProcess, Order, gateways, start
 from tests.helpers.lighthouse_process import HEARTBEAT_S, LighthouseProcess
 from tests.helpers.timeouts import until

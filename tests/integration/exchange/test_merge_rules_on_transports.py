@@ -9,8 +9,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from benchmarks.harness.events import events
-from benchmarks.harness.spool_mirror import Mirror
+from harness.events import events
+from harness.spool_mirror import Mirror
 from tests.helpers.hub_process import REPO, HubProcess
 from tests.helpers.merging import networked
 

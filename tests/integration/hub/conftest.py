@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN
+from harness.hub_islands import RUN
 from tests.helpers.certificates import make_certificates
 from tests.helpers.hub_secrets import SECRET
 from torchtitan_diloco.hub.core.timeouts import Timeouts

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from benchmarks.harness.hub_islands import HubIsland, together
+from harness.hub_islands import HubIsland, together
 from tests.helpers.link_failures import Proxy
 from tests.helpers.site_proxies import PlainProxy
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.harness.hub_islands import settings_of, together
-from benchmarks.harness.spool_mirror import Mirror
+from harness.hub_islands import settings_of, together
+from harness.spool_mirror import Mirror
 from tests.golden.compare import rounds
 from tests.helpers.methods import method_of
 from tests.helpers.timeouts import until

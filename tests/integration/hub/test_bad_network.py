@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import FAULTS, Decide, HubProxy, Request, at_random
 from torchtitan_diloco.config.schema.diloco import CodecConfig
 from torchtitan_diloco.hub.core.timeouts import Timeouts

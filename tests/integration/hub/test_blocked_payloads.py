@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from benchmarks.harness.hub_islands import HubIsland, together
+from harness.hub_islands import HubIsland, together
 from tests.helpers.hub_proxy import REFUSED, HubProxy, Request
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
-from benchmarks.harness.spool_mirror import Mirror
+from harness.hub_islands import RUN, HubIsland, together
+from harness.spool_mirror import Mirror
 from tests.integration.hub.test_spool import Quick
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable

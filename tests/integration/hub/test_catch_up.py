@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.hub_islands import HubIsland
-from benchmarks.harness.threaded_run import serving
+from harness.hub_islands import HubIsland
+from harness.threaded_run import serving
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks.harness.events import events
-from benchmarks.harness.hub_islands import together
-from benchmarks.harness.spool_mirror import Mirror
-from benchmarks.harness.threaded_run import ThreadIsland, serving
+from harness.events import events
+from harness.hub_islands import together
+from harness.spool_mirror import Mirror
+from harness.threaded_run import ThreadIsland, serving
 from tests.helpers.adam_toy import AdamToy, moments_of
 from tests.helpers.decoupled import Toy, config_of
 from tests.helpers.timeouts import until

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.ports import free_port
+from harness.ports import free_port
 from tests.helpers.certificates import DOCS, HOST
 from tests.helpers.timeouts import port_of
 from torchtitan_diloco.config.load import load_config

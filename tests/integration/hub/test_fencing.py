@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.harness.hub_islands import HubIsland, together
+from harness.hub_islands import HubIsland, together
 from tests.helpers.link_failures import Proxy
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
@@ -60,6 +60,6 @@ def test_duplicate_island_id_is_rejected(make_hub) -> None:
 
 def test_an_island_of_another_run_is_refused(make_hub, monkeypatch: pytest.MonkeyPatch) -> None:
     hub: HubServer = make_hub()
-    monkeypatch.setattr("benchmarks.harness.hub_islands.RUN", "another-run")
+    monkeypatch.setattr("harness.hub_islands.RUN", "another-run")
     with pytest.raises(UserError, match="this hub serves run run"):
         HubIsland(0, [hub.url], islands=1).join()

@@ -7,9 +7,9 @@ from contextlib import ExitStack, closing
 import pytest
 import torch
 
-from benchmarks.harness.events import events
-from benchmarks.harness.hub_islands import together
-from benchmarks.harness.threaded_run import serving
+from harness.events import events
+from harness.hub_islands import together
+from harness.threaded_run import serving
 from tests.helpers.decoupled import config_of
 from tests.integration.hub.test_decoupled import Island, finish, train
 from torchtitan_diloco.observe.tape import read_script

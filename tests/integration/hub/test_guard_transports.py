@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.harness.events import events
-from benchmarks.harness.spool_mirror import Mirror
-from benchmarks.harness.threaded_run import serving
+from harness.events import events
+from harness.spool_mirror import Mirror
+from harness.threaded_run import serving
 from tests.helpers.decoupled import config_of
 from tests.integration.hub.test_decoupled import ENDLESS, finish, start, train  # noqa: F401 - a fixture
 from torchtitan_diloco.hub.workers.process import PoolConfig

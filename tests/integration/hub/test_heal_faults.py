@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import HubProxy, Request
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import TransportConfig

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland
-from benchmarks.harness.ports import free_port
+from harness.hub_islands import RUN, HubIsland
+from harness.ports import free_port
 from tests.helpers.doc_pages import DOCS, blocks
 from tests.helpers.timeouts import HANG_S, port_of, until
 from tests.helpers.webhook import webhook

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.hub.core.timeouts import Timeouts

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 import xxhash
 
-from benchmarks.harness.hub_islands import RUN, HubIsland
-from benchmarks.harness.threaded_run import serving
+from harness.hub_islands import RUN, HubIsland
+from harness.threaded_run import serving
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.hub.core.slot import MergeJob

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, TimeoutProtocol

@@ -7,7 +7,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.firewalled_ports import closed, dropping, silent
 from tests.helpers.site_proxies import ConnectProxy, PlainProxy
 from torchtitan_diloco.cli import preflight
@@ -63,7 +63,7 @@ def test_a_hub_that_lets_the_island_in_is_three_good_rows_and_nothing_changes_th
 
 @pytest.mark.parametrize("name", ["größe", "50% of it, twice ", "日本"])
 def test_a_run_may_have_any_name(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("benchmarks.harness.hub_islands.RUN", name)
+    monkeypatch.setattr("harness.hub_islands.RUN", name)
     hub = HubServer("127.0.0.1", 0, name, Timeouts())
     thread = hub.in_thread()
     rows = tried(tmp_path, [hub.url], token="", run=name)

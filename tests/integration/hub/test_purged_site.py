@@ -2,8 +2,8 @@
 
 import shutil
 
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import HandStarted
+from harness.hub_islands import RUN
+from harness.real_run import HandStarted
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.observe.views.alerts import alerts_of
 

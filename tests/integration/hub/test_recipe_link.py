@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.harness.events import events
-from benchmarks.harness.hub_islands import together
-from benchmarks.harness.threaded_run import ThreadIsland, serving
 from benchmarks.speed_up.arms import RECIPE, RECIPE_LINK, RECIPE_SPEEDS
+from harness.events import events
+from harness.hub_islands import together
+from harness.threaded_run import ThreadIsland, serving
 from tests.helpers.hub_proxy import SharedLink
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.load import load_config

@@ -11,10 +11,10 @@ from unittest import mock
 import httpx
 import pytest
 
-from benchmarks.harness import hub_islands, real_run
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import REPO, HandStarted, local_run, offline, write_config
-from benchmarks.harness.releases import extract
+from harness import hub_islands, real_run
+from harness.hub_islands import RUN
+from harness.real_run import REPO, HandStarted, local_run, offline, write_config
+from harness.releases import extract
 from tests.helpers import hub_process
 from tests.helpers.features import example_feature, island_at, state_files, store_run
 from tests.helpers.hub_process import HubProcess

@@ -8,7 +8,7 @@ import sys
 import psutil
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, HubIsland
+from harness.hub_islands import RUN, HubIsland
 from tests.helpers.timeouts import HANG_S, port_of, until
 from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.cli import dispatch

@@ -2,7 +2,7 @@
 
 import threading
 
-from benchmarks.harness.hub_islands import HubIsland
+from harness.hub_islands import HubIsland
 from torchtitan_diloco.net.chunks import Unreachable
 
 

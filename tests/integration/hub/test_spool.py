@@ -12,8 +12,8 @@ from typing import ClassVar
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
-from benchmarks.harness.spool_mirror import Mirror, files
+from harness.hub_islands import RUN, HubIsland, together
+from harness.spool_mirror import Mirror, files
 from tests.helpers.disks import delete
 from tests.helpers.island_crash import kill
 from torchtitan_diloco.config.schema.diloco import TransportConfig

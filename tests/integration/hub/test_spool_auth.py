@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.disks import delete
 from tests.helpers.island_crash import kill
 from torchtitan_diloco.config.schema.diloco import TransportConfig

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from benchmarks.harness.hub_islands import HubIsland, together
+from harness.hub_islands import HubIsland, together
 from tests.helpers.bucket import bucket  # noqa: F401
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.timeouts import HANG_S, until

@@ -11,7 +11,7 @@ import pytest
 import torch
 import xxhash
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.hub_proxy import FAULTS, HubProxy, at_random
 from tests.helpers.hub_secrets import SECRET, private

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.hub_islands import HubIsland, together
+from harness.hub_islands import HubIsland, together
 from tests.helpers.disks import delete
 from tests.helpers.hub_proxy import HubProxy, Request
 from torchtitan_diloco.config.schema.diloco import TransportConfig

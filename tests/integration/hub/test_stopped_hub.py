@@ -14,8 +14,8 @@ import httpx
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, fragments_of, settings_of, together
-from benchmarks.harness.threaded_run import serving
+from harness.hub_islands import RUN, HubIsland, fragments_of, settings_of, together
+from harness.threaded_run import serving
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import CodecConfig

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.hub_islands import HubIsland, together
+from harness.hub_islands import HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import HubUnavailable, Resumable, UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import settings_of, together
+from harness.hub_islands import settings_of, together
 from tests.helpers.island_crash import kill
 from tests.helpers.methods import method_of
 from tests.helpers.restored_islands import Bare

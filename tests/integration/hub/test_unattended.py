@@ -10,10 +10,10 @@ import tomllib
 import pytest
 import tomli_w
 
-from benchmarks.harness import real_run
-from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import REPO, HandStarted
-from benchmarks.harness.spool_mirror import Mirror
+from harness import real_run
+from harness.hub_islands import RUN
+from harness.real_run import REPO, HandStarted
+from harness.spool_mirror import Mirror
 from tests.helpers.certificates import HOST, make_certificates
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess

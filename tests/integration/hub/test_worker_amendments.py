@@ -3,7 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.harness.hub_islands import HubIsland
+from harness.hub_islands import HubIsland
 from tests.integration.hub.conftest import MakeHub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.workers.process import PoolConfig

@@ -9,7 +9,7 @@ import psutil
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, together
 from tests.golden.hub_run import HubRun
 from tests.golden.island import Case, Plan
 from tests.helpers.hub_process import HubProcess

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.emulated_wan import Wan
-from benchmarks.harness.real_run import offline
+from harness.emulated_wan import Wan
+from harness.real_run import offline
 from tests.helpers.firewalled_ports import closed, dropping, silent
 from tests.helpers.timed_command import TimedCommand
 from tests.helpers.timeouts import port_of

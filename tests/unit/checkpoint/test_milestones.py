@@ -11,8 +11,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from benchmarks.harness.events import events
-from benchmarks.harness.ports import free_port
+from harness.events import events
+from harness.ports import free_port
 from tests.helpers import held_out_run, tiny
 from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.held_out_run import evaluate, validations, write_run

@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import islands, tiny
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.trainer import DiLoCoTrainer

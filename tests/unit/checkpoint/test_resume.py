@@ -9,7 +9,7 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers.checkpointed_island import EVERY, steps_trained, train
 from tests.helpers.tiny import SyntheticDataLoader
 from torchtitan_diloco.checkpoint.model_record import ModelRecord

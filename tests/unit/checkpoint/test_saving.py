@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers.checkpointed_island import steps_trained, train
 from tests.helpers.disks import fill, make, small_disk
 from tests.helpers.timeouts import HANG_S

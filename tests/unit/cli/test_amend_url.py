@@ -3,8 +3,8 @@
 import httpx
 import pytest
 
-from benchmarks.harness.events import events
-from benchmarks.harness.threaded_run import serving
+from harness.events import events
+from harness.threaded_run import serving
 from tests.helpers.checkpointed_island import EVERY, train
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.run import RunConfig

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.sites import virtual_network
 from tests.helpers.leasing_sites import LeasingFleet
 from torchtitan_diloco.cli import dispatch
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 from starlette.responses import Response
 
-from benchmarks.harness.hub_islands import RUN, HubIsland
+from harness.hub_islands import RUN, HubIsland
 from tests.helpers.garbage_collector import gc_disabled
 from tests.integration.exchange.conftest import serve
 from tests.integration.exchange.test_gloo_transport import Gateway, leave, together

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file, save_file
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import round_trip, tiny
 from tests.helpers.held_out_run import train, train_in_float32, validations
 from torchtitan_diloco import cli

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, HubIsland
+from harness.hub_islands import RUN, HubIsland
 from tests.helpers.hub_requests import Clock, a_hub, a_run
 from tests.helpers.timeouts import until
 from torchtitan_diloco.hub import backlog, reports

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, HubIsland
+from harness.hub_islands import RUN, HubIsland
 from tests.helpers.hub_requests import a_hub, a_run, commit
 from tests.helpers.island_crash import kill
 from tests.helpers.timeouts import HANG_S

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from tests.helpers.certificates import make_certificates
 from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run, commit
 from tests.helpers.timeouts import until

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, HubIsland
+from harness.hub_islands import RUN, HubIsland
 from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run
 from torchtitan_diloco.config.schema.diloco import IslandConfig, TransportConfig
 from torchtitan_diloco.errors import Absent

@@ -10,9 +10,9 @@ from unittest import mock
 import pytest
 import torch
 
-from benchmarks.harness import hub_islands
-from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
-from benchmarks.harness.threaded_run import serving
+from harness import hub_islands
+from harness.hub_islands import RUN, fragments_of, settings_of
+from harness.threaded_run import serving
 from tests.helpers.features import island_at, state_files
 from tests.helpers.plugins import FILES, scratch_packages
 from torchtitan_diloco.config.schema.outer import CodecConfig

@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
-from benchmarks.harness.hub_islands import HubIsland
+from harness.event_logs import EventLog
+from harness.hub_islands import HubIsland
 from tests.helpers.timeouts import HANG_S, until
 from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.config.schema.alerts import AlertsConfig

@@ -12,7 +12,7 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.harness.event_logs import EventLog, loss_at
+from harness.event_logs import EventLog, loss_at
 from tests.helpers.timeouts import until
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import TransportConfig

@@ -11,8 +11,8 @@ from unittest import mock
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
-from benchmarks.harness.threaded_run import serving
+from harness.hub_islands import RUN, fragments_of, settings_of
+from harness.threaded_run import serving
 from tests.helpers.features import example_feature, island_at, state_files, store_run
 from tests.helpers.hub_secrets import SECRET, private
 from tests.unit.compat.interface import RELEASED

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import checkpointed_island, tiny
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.island import slow_ranks

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.launcher.display import View, print_closing
 from torchtitan_diloco.launcher.launch import _island

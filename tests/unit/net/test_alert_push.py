@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from tests.helpers.timeouts import HANG_S, until
 from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.cli import dispatch

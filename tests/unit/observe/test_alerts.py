@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.harness.event_logs import EventLog, loss_at
+from harness.event_logs import EventLog, loss_at
 from tests.helpers.tiers import slow
 from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.cli import dispatch

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.event_logs import EPOCH, EventLog
+from harness.event_logs import EPOCH, EventLog
 from torchtitan_diloco.cli import dispatch, status
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.summary.stored import Received, save_report

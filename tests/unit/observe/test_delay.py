@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.model import Run

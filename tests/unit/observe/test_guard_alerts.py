@@ -2,8 +2,8 @@
 
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
-from benchmarks.harness.guarded_runs import METHODS, Case, run, times
+from harness.event_logs import EventLog
+from harness.guarded_runs import METHODS, Case, run, times
 from tests.helpers import event_schema
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.folder import RunFolder

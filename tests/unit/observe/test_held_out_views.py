@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
 
 

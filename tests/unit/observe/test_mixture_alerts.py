@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.loss_checks import diverged_held_out, diverged_training, rising_held_out
 

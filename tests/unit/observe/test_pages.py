@@ -9,7 +9,7 @@ import time
 import httpx
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from tests.helpers.browser import Browser
 from torchtitan_diloco.cli import dispatch
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.observe import reading
 from torchtitan_diloco.observe.events import Trace

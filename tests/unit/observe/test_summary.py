@@ -5,7 +5,7 @@ import os
 import msgspec
 import pytest
 
-from benchmarks.harness.event_logs import EPOCH, EventLog, loss_at
+from harness.event_logs import EPOCH, EventLog, loss_at
 from torchtitan_diloco.observe.outer_metrics import OuterMetrics
 from torchtitan_diloco.observe.summary import folder
 from torchtitan_diloco.observe.summary.clocks import start_times

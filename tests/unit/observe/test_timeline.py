@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.harness.event_logs import EPOCH, EventLog
+from harness.event_logs import EPOCH, EventLog
 from tests.helpers.hub_requests import Clock, a_hub
 from torchtitan_diloco.hub.health import HubHealth
 from torchtitan_diloco.observe.summary.folder import RunFolder

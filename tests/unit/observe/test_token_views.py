@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.harness.event_logs import EventLog
+from harness.event_logs import EventLog
 from tests.unit.compat.interface import RELEASED
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.folder import read_folders

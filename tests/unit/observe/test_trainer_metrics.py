@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 import torch
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import islands, tiny
 from tests.helpers.event_schema import problems
 from torchtitan_diloco.config.schema.diloco import WalltimeConfig

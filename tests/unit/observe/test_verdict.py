@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.harness.event_logs import EPOCH, EventLog
+from harness.event_logs import EPOCH, EventLog
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.summary.model import HubReport

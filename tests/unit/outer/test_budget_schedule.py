@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import fragments_of
+from harness.hub_islands import fragments_of
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
 from benchmarks.plan_accuracy import cases
+from harness.event_logs import EventLog
 from torchtitan_diloco.cli.plan import main
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.planning.link import parse_link

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.real_run import QUICKSTART
+from harness.real_run import QUICKSTART
 from tests.helpers import tiny
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.observe.reading import read_state

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.harness.virtual_sites import VirtualClient, virtual_network
+from harness.sites import VirtualClient, virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from tests.helpers.leasing_sites import LeasingFleet
 from tests.unit.semi_sync.test_rollback import Run as RollbackRun

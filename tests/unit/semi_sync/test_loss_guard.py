@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from benchmarks.harness import loss_replay
+from harness import loss_replay
 from tests.helpers import event_schema
 from tests.helpers.gossip import Recorder
 from torchtitan_diloco.config.schema.guard import GuardConfig

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import torch
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.event_schema import problems
 from tests.helpers.merging import STEPS, ToyIsland, all_features

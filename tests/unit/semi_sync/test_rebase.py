@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.harness.events import events
-from benchmarks.harness.hub_islands import RUN, fragments_of
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.events import events
+from harness.hub_islands import RUN, fragments_of
+from harness.sites import virtual_network
 from tests.helpers.amended_run import STEPS, AmendedRun
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from tests.helpers.restored_islands import together

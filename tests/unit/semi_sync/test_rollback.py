@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.checkpoint.rollbacks import read_snapshot, write_request

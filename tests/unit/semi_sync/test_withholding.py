@@ -4,9 +4,9 @@ import math
 
 import pytest
 
-from benchmarks.harness.events import events
-from benchmarks.harness.guarded_runs import Case, GuardedSite, Island, run
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.events import events
+from harness.guarded_runs import Case, GuardedSite, Island, run
+from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Resumable

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import held_out_run, islands, tiny
 from tests.helpers.event_schema import problems
 from tests.helpers.held_out_run import evaluate, validations, write_run

@@ -11,7 +11,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from benchmarks.harness.real_run import REPO
+from harness.real_run import REPO
 from tests.helpers import held_out_run, tiny
 from tests.helpers.chats import save_tokenizer
 from torchtitan_diloco.assets import resolve

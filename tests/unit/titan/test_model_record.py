@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import held_out_run, islands, tiny
 from tests.helpers.chats import BOS, save_tokenizer
 from tests.helpers.held_out_run import evaluate, validations, write_run

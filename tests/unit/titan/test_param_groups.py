@@ -9,7 +9,7 @@ import torch
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import held_out_run, islands, tiny
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco import cli

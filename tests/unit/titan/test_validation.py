@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import held_out_run, tiny
 from tests.helpers.held_out_run import add_source, evaluate, text_dataset, validations, write_run
 from torchtitan_diloco import cli

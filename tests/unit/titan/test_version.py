@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from torch.distributed.checkpoint.metadata import TensorProperties
 
-from benchmarks.harness.real_run import QUICKSTART
+from harness.real_run import QUICKSTART
 from tests.helpers import checkpointed_island
 from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError

@@ -1,7 +1,6 @@
 """A gateway's connection to the Lighthouse, and its standing in the run according to the membership views."""
 
 import logging
-import time
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from typing import Protocol
@@ -17,6 +16,7 @@ from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.outer.lineage import is_superseded
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import standing, unpack
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

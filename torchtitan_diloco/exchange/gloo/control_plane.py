@@ -8,8 +8,6 @@ import asyncio
 import json
 import logging
 import queue
-import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -46,6 +44,7 @@ from torchtitan_diloco.outer.amendments import NEWER, amended
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import UPGRADE
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 

@@ -1,6 +1,5 @@
 """Data plane: exchange the payloads of an attempt over TorchFT's reconfigurable gloo process group."""
 
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
@@ -20,6 +19,7 @@ from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import threading
 
 CHUNK = 1 << 20  # bytes per message: small enough to rate-limit, large enough for negligible overhead
 SMALL = 16 << 10  # bytes; a part is not cut into smaller messages so that every stream gets ``MESSAGES``

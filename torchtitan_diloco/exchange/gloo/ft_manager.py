@@ -8,7 +8,6 @@ Importing this imports torchft.
 """
 
 import logging
-import time
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
@@ -22,6 +21,7 @@ from torchft.process_group import ManagedProcessGroup, ProcessGroupGloo, create_
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
 from torchtitan_diloco.exchange.collectives import Cost, Lockstep, first_line
 from torchtitan_diloco.exchange.gloo.process_group import group_on
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

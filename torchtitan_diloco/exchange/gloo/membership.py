@@ -8,8 +8,6 @@ equal on all recipients of a quorum and changes on every renewal.
 import hashlib
 import json
 import logging
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -24,6 +22,7 @@ from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import standing, unpack
 from torchtitan_diloco.outer.saved_membership import RUNNING, SavedMembership
+from torchtitan_diloco.runtime import threading, time
 
 CONNECT_S = 2.0  # one try to reach the Lighthouse
 

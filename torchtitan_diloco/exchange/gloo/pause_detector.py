@@ -1,8 +1,8 @@
 """Detect process stalls caused by a stop signal, machine suspension or CPU starvation."""
 
-import threading
-import time
 from collections.abc import Callable
+
+from torchtitan_diloco.runtime import threading, time
 
 BEAT_S = 0.2
 

@@ -3,8 +3,6 @@
 The Lighthouse cannot see such a cut, because both sides still send it heartbeats.
 """
 
-import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -16,6 +14,7 @@ from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerCl
 from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Peer
 from torchtitan_diloco.exchange.gloo.primary import presence
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import threading, time
 
 PROBE_S = 2.0  # between two probes of a peer
 

@@ -3,8 +3,6 @@
 A view is *primary*, as in Galera, if all members are running in it. Only the islands of a primary view may commit slots.
 """
 
-import threading
-import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
@@ -12,6 +10,7 @@ from torchtitan_diloco.exchange.gloo.membership import Note, Peer
 from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING, Presence, SavedMembership
+from torchtitan_diloco.runtime import threading, time
 
 WRITE_S = 1.0  # how long a change waits for the disk before its write continues in the background
 

@@ -1,11 +1,11 @@
 """The latest committed state, served to healing peers. It includes slots that local training has not applied yet."""
 
 from collections.abc import Callable
-from threading import Lock
 
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import threading
 
 
 class PublishedState:
@@ -20,7 +20,7 @@ class PublishedState:
 
     def __init__(self, offer: Callable[[OuterState], None]) -> None:
         self._offer = offer
-        self._lock = Lock()
+        self._lock = threading.Lock()
         self._held: OuterState | None = None
         self._settled: dict[int, tuple[Header, Outcome]] = {}
 

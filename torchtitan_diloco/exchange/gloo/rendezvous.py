@@ -4,8 +4,6 @@ Training starts only afterwards, so no island trains on or contributes weights t
 """
 
 import logging
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -39,6 +37,7 @@ from torchtitan_diloco.outer.lineage import several_ends
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 

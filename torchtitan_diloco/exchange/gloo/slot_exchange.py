@@ -2,8 +2,6 @@
 
 import logging
 import queue
-import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
@@ -34,6 +32,7 @@ from torchtitan_diloco.exchange.transport import Hello, Merge, Outcome, Waiting
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterStep
+from torchtitan_diloco.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 

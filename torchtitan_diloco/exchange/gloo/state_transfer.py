@@ -1,8 +1,6 @@
 """Serve an island's outer state to its peers, and download theirs when it joins or heals."""
 
 import logging
-import threading
-import time
 from collections.abc import Callable
 
 from torchtitan_diloco.exchange.deadline import Deadline
@@ -13,6 +11,7 @@ from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome, Waiting
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 

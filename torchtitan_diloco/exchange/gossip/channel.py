@@ -1,7 +1,5 @@
 """Messages to and from a fixed set of peers. A failure drops the peer from the channel instead of raising."""
 
-import threading
-import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -13,6 +11,7 @@ from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.inbox import Status
+from torchtitan_diloco.runtime import threading, time
 
 T = TypeVar("T")
 

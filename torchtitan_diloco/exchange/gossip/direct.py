@@ -1,7 +1,5 @@
 """Mailbox for islands that reach each other. Each gateway serves its own inbox; the Lighthouse only supplies addresses."""
 
-import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -28,6 +26,7 @@ from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import Handler, InboxRoutes
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import threading, time
 
 REACH_S = 10.0  # for the Lighthouse's first response
 

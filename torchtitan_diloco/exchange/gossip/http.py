@@ -1,7 +1,5 @@
 """Heartbeats and uploads, common to the direct and the relayed mailbox."""
 
-import threading
-import time
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import asdict
@@ -20,6 +18,7 @@ from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, key_of
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import threading, time
 
 DEPARTURE_S = 2.0  # to announce a departure
 DUPLICATE_TIMEOUTS = 4  # heartbeat timeouts after which another incarnation cannot be a dead predecessor

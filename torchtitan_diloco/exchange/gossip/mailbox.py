@@ -1,6 +1,5 @@
 """The mailbox interface, and its implementation for islands that are threads of one process."""
 
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
@@ -9,6 +8,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import threading
 
 STREAMS = 8
 

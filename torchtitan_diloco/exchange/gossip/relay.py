@@ -1,8 +1,6 @@
 """Mailbox for islands that can only connect outwards. The hub holds all messages."""
 
 import math
-import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -17,6 +15,7 @@ from torchtitan_diloco.net.http_client import CHECKSUM
 from torchtitan_diloco.net.inbox import PROGRESS_FILE, Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, key_of
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import threading, time
 
 CONNECTIONS = 256  # an upper limit; they are opened on demand
 

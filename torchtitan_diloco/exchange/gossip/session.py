@@ -1,12 +1,12 @@
 """One turn of gossip. There is no commit protocol: each island uses whatever arrives."""
 
 import json
-import time
 from collections.abc import Callable
 from typing import Any, Self
 
 from torchtitan_diloco.exchange.gossip.channel import Channel
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
+from torchtitan_diloco.runtime import time
 
 
 class Session(Channel):

@@ -4,7 +4,6 @@ The joiner names its source in its status, and then requests each message, so th
 """
 
 import json
-import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +13,7 @@ from torchtitan_diloco.exchange.gossip.channel import MESSAGE_VALUES, Channel, t
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.net.inbox import UNORDERED, Status
 from torchtitan_diloco.outer.digest import is_finite
+from torchtitan_diloco.runtime import threading
 
 WATCH_S = 0.05
 

@@ -1,6 +1,5 @@
 """Bring an outer state up to date by replaying the hub's result log."""
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any
@@ -13,6 +12,7 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import time
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,5 @@
 """A gateway's requests to the hub, and the status that its threads share."""
 
-import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -17,6 +15,7 @@ from torchtitan_diloco.exchange.transport import (
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_protocol import Ranges
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.runtime import threading, time
 
 
 class Connection:

@@ -1,6 +1,5 @@
 """Follow a hub that owns the clock: receive its announcements and results in the background."""
 
-import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
@@ -13,6 +12,7 @@ from torchtitan_diloco.net.hub_protocol import Announcement, PollLog, PollRounds
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.moments import new_averages
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import threading
 
 
 class Source(Protocol):

@@ -1,6 +1,5 @@
 """HTTP client for the hub: single messages, and payload chunks over several connections. Every request has a timeout."""
 
-import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Protocol
@@ -39,6 +38,7 @@ from torchtitan_diloco.net.tls import client_context, distrust
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import visit_bytes
+from torchtitan_diloco.runtime import threading
 
 REQUEST_S = 10.0  # for a message
 SERVERS = 32  # to which a client keeps a connection: the hub and its workers

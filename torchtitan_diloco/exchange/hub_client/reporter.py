@@ -5,8 +5,6 @@ a lost one needs no retry, and a restarted hub needs no replay. Events that a fu
 """
 
 import logging
-import threading
-import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -21,6 +19,7 @@ from torchtitan_diloco.observe.summary.builder import TEXT_LIMIT
 from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.summary.model import IslandReport, Summary
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 

@@ -5,13 +5,13 @@ For an island that was accepted earlier the hub must have changed, so the island
 """
 
 import logging
-import time
 from collections.abc import Callable
 
 from torchtitan_diloco.errors import HubRefusal, HubUnavailable, UserError
 from torchtitan_diloco.errors import Resumable as Resumable  # a released name of this module
 from torchtitan_diloco.net.errors import OTHER_RUN as OTHER_RUN  # likewise
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

@@ -2,8 +2,6 @@
 
 import contextlib
 import logging
-import threading
-import time
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -43,6 +41,7 @@ from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.features import MARKER, upgrade_message
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 

@@ -5,14 +5,13 @@ slot, and a rejoining island replaces its contribution with the hub's committed 
 """
 
 import logging
-import threading
-import time
 from collections.abc import Callable
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 

@@ -1,8 +1,6 @@
 """Exchange slots and decoupled submissions with the hub, in the background."""
 
 import contextlib
-import threading
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from functools import partial
@@ -33,6 +31,7 @@ from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterStep
+from torchtitan_diloco.runtime import threading, time
 
 POLL_S = 2.0  # long-poll duration for an outcome
 STALL_S = 60.0  # a stopping island gives up an upload that makes no progress for this long

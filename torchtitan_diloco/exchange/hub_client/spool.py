@@ -8,8 +8,6 @@ A tensor is one file, however many gateways hold it. Rank 0 streams it between t
 """
 
 import os
-import threading
-import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -55,6 +53,7 @@ from torchtitan_diloco.net.spool_files import (
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import ShardedTensor, chunks_of, write_bytes
+from torchtitan_diloco.runtime import threading, time
 
 ASK_S = 2.0  # wait for a response before reporting it as pending
 LOOK_S = 0.25  # folder polling interval

@@ -1,6 +1,5 @@
 """Bring an island's outer state up to date from the hub, by download or from the result log."""
 
-import time
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -17,6 +16,7 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import time
 
 HUB_SOURCE = -1
 """Source id of the hub in heal events."""

@@ -2,7 +2,6 @@
 
 import contextlib
 import logging
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -35,6 +34,7 @@ from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState, OuterStep
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

@@ -3,7 +3,6 @@
 The hub's commit is final. Requests are idempotent: they may arrive twice, late, or again after a hub restart.
 """
 
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
@@ -36,6 +35,7 @@ from torchtitan_diloco.outer.amendments import NEWER, amended
 from torchtitan_diloco.outer.features import MissingFeature, upgrade_message
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import time
 
 
 class Hub:

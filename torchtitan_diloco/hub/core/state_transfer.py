@@ -3,7 +3,6 @@
 import hashlib
 import json
 import logging
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -23,6 +22,7 @@ from torchtitan_diloco.outer.description import extra_names
 from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState, combine
+from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 

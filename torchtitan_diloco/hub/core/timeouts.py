@@ -1,8 +1,9 @@
 """The hub's timeouts and the clock that measures them."""
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
+
+from torchtitan_diloco.runtime import time
 
 HOUR_S = 3600.0
 WINDOWS = 2.0  # sync intervals to wait for an island: the current one, plus one as margin

@@ -3,10 +3,9 @@
 Fault tolerance lives in ``streaming_loop`` (outages and stops) and ``entry`` (joins, heals and rollbacks).
 """
 
-import time
-
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.kernels.flat_view import whole
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import register_semi_sync
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.streaming_loop import StreamingLoop

@@ -1,12 +1,12 @@
 """Membership views, their epochs, and which views are accepted after a Lighthouse outage."""
 
-import time
 from dataclasses import replace
 
 import pytest
 
 from torchtitan_diloco.exchange.gloo import membership
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, newest
+from torchtitan_diloco.runtime import time
 
 
 def peer(island: int, phase: str = "ready", incarnation: str = "first") -> Peer:

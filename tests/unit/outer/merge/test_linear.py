@@ -8,7 +8,7 @@ from ast import literal_eval
 import pytest
 import torch
 
-from benchmarks.harness.releases import REPO
+from harness.releases import REPO
 from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.merged_slots import (
     CODECS,

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import fragments_of, settings_of
+from harness.hub_islands import fragments_of, settings_of
 from tests.golden import sparse_reference
 from tests.helpers.codecs import gaussian
 from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.hub_islands import RUN, fragments_of, settings_of
+from harness.sites import virtual_network
 from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.counting_sites import Fleet
 from torchtitan_diloco.config.load import load_config

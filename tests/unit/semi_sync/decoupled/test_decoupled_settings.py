@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.harness.real_run import QUICKSTART
+from harness.real_run import QUICKSTART
 from torchtitan_diloco.cli.run import main
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError

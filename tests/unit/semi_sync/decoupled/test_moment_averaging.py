@@ -5,8 +5,8 @@ from collections import defaultdict
 import pytest
 import torch
 
-from benchmarks.harness.virtual_hub import setup_of
-from benchmarks.harness.virtual_sites import virtual_network
+from harness.sites import virtual_network
+from harness.virtual_hub import setup_of
 from tests.helpers.adam_toy import AdamToy, moments_of
 from tests.helpers.counting_sites import Fleet
 from tests.helpers.decoupled import config_of

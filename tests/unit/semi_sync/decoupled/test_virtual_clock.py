@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.harness.virtual_hub import VirtualRun
+from harness.virtual_hub import VirtualRun
 from tests.helpers.decoupled import WIDTH, Toy, config_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OuterConfig

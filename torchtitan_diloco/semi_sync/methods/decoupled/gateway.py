@@ -1,7 +1,6 @@
 """The gateway's part of a decoupled island: decide what to apply and send, and account for every delta."""
 
 import logging
-import time
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -23,6 +22,7 @@ from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.budget import MergedTokens
 from torchtitan_diloco.semi_sync.guard import round_fields
 from torchtitan_diloco.semi_sync.methods.decoupled.moment_forecast import MomentForecast

@@ -1,7 +1,6 @@
 """The learner of Decoupled DiLoCo (arXiv 2604.21428)."""
 
 import math
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +11,7 @@ from torchtitan_diloco.exchange.transport import LineageSuperseded
 from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.island.routing import Shards
 from torchtitan_diloco.outer.digest import is_finite
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.leased_data import DUPLICATE
 from torchtitan_diloco.semi_sync.methods.decoupled.entry import DecoupledEntry

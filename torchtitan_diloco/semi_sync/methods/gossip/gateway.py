@@ -1,6 +1,5 @@
 """The link between an island's ranks and the gateway's network threads."""
 
-import time
 from collections.abc import Callable
 from concurrent.futures import wait
 from typing import TypeVar
@@ -11,6 +10,7 @@ from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.features import markers
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.membership import GossipMembership
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import Mixer

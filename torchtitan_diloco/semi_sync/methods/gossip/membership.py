@@ -2,7 +2,6 @@
 
 import logging
 import math
-import time
 from collections.abc import Callable
 
 from torchtitan_diloco.errors import HubUnavailable, Resumable, UserError
@@ -12,6 +11,7 @@ from torchtitan_diloco.exchange.transport import Heal
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.amendments import differing_values
 from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState
 from torchtitan_diloco.semi_sync.methods.gossip.turns import STAGES, round_of, turn_of

@@ -1,7 +1,6 @@
 """Factored Gossip DiLoCo (arXiv 2606.22768)."""
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -19,6 +18,7 @@ from torchtitan_diloco.outer.gossip import blocks_of
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.guard import round_fields
 from torchtitan_diloco.semi_sync.loss_guard import LossGuard, Verdict

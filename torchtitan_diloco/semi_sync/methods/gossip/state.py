@@ -1,6 +1,5 @@
 """The outer state of one island. Unlike DiLoCo's, it differs between islands."""
 
-import threading
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -10,6 +9,7 @@ from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.runtime import threading
 
 FORMAT = 1
 

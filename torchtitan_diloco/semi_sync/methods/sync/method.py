@@ -11,7 +11,6 @@ id, which triggers a rendezvous (see ``quorum``) where lagging islands heal from
 import hashlib
 import json
 import logging
-import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -23,6 +22,7 @@ from torchtitan_diloco.island.replica import combine
 from torchtitan_diloco.outer.data_assignment import expand, share_of, stream
 from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Discarded, SemiSync, Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
 from torchtitan_diloco.semi_sync.methods.sync.quorum import Quorum

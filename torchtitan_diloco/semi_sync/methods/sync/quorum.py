@@ -7,7 +7,6 @@ unpickled or staged.
 
 import json
 import logging
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -17,6 +16,7 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.collectives import Lockstep, first_line
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.sync.election import Election, Record, elect
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState

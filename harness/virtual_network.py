@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.harness.virtual_clock import VirtualClock
+from harness.virtual_clock import VirtualClock
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.hub_client.connection import Connection
 from torchtitan_diloco.exchange.hub_client.follower import Follower, HubView

@@ -1,7 +1,6 @@
 """The parts of ``threading`` and ``time`` that the hub client uses, on a virtual clock."""
 
 import math
-from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -9,8 +8,9 @@ from types import SimpleNamespace
 
 from greenlet import getcurrent, greenlet
 
-from benchmarks.harness.virtual_clock import VirtualClock
-from benchmarks.harness.virtual_network import Killed
+from harness.virtual_clock import VirtualClock
+from harness.virtual_network import Killed
+from torchtitan_diloco import runtime
 
 ALIVE = SimpleNamespace(killed=False)
 
@@ -72,25 +72,15 @@ class ProcessClock(VirtualClock):
             self.sleep(math.inf if timeout is None else timeout, ready)
         return ready()
 
-    def in_background(self, call, *arguments):
-        future = Future()
-
-        def run():
-            try:
-                future.set_result(call(*arguments))
-            except Exception as error:  # noqa: BLE001 - raised by whoever reads the future
-                future.set_exception(error)
-
-        self.spawn(run)
-        return future
-
     def wait(self, futures, timeout):
         """Stand in for ``concurrent.futures.wait``."""
         return SimpleNamespace(done=self.wait_for(lambda: all(each.done() for each in futures), timeout))
 
-    def threading(self):
-        classes = {"Thread": Thread, "Event": Event, "Condition": Condition, "RLock": RLock}
-        return SimpleNamespace(**{name: partial(kind, self) for name, kind in classes.items()})
+    def installed(self, **classes):
+        """Return a context in which the package has this clock's time and threads. ``classes`` replace some of those."""
+        classes = {"Thread": Thread, "Event": Event, "Condition": Condition, "RLock": RLock} | classes
+        bound = {name: partial(kind, self) for name, kind in classes.items()}
+        return runtime.replaced(time=self, threading=SimpleNamespace(Lock=nullcontext, **bound), futures=self)
 
 
 class Thread:

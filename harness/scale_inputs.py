@@ -104,7 +104,7 @@ def write_hubs(slots_by_folder: dict[str, int]) -> None:
 
     import torch
 
-    from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
+    from harness.hub_islands import RUN, fragments_of, settings_of
     from torchtitan_diloco.config.schema.diloco import CodecConfig
     from torchtitan_diloco.hub.storage.store import FileStore, Snapshot
     from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
@@ -148,7 +148,7 @@ def start_hub(folder: str) -> None:
 
 
 def write_events(slots: int) -> None:
-    from benchmarks.harness.event_logs import EventLog
+    from harness.event_logs import EventLog
 
     log = EventLog(sync_every=3).start().join().train(3 * slots)
     log.write(Path("run")).with_name("state.json").write_text(
@@ -160,7 +160,7 @@ def write_events(slots: int) -> None:
 
 def write_ledger(folder: str, slots: int) -> None:
     """Write the ledger of island 0. In each term of 100 slots, every island reads one lease."""
-    from benchmarks.harness.event_logs import EventLog
+    from harness.event_logs import EventLog
 
     samples = 10**10
     term = 100

@@ -1,7 +1,6 @@
 """Sites that run production islands as batch jobs, with stops, kills and checkpoints, on a virtual network."""
 
 import copy
-import importlib
 import json
 import math
 from collections.abc import Callable, Iterator
@@ -13,20 +12,14 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from benchmarks.harness.virtual_hub import setup_of
-from benchmarks.harness.virtual_network import Killed, Route, VirtualClient, VirtualNetwork
+from harness.virtual_hub import setup_of
+from harness.virtual_network import Killed, Route, VirtualClient, VirtualNetwork
+from torchtitan_diloco import runtime
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.semi_sync import make_method
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
-
-TIMED = (
-    "exchange.hub_client.transport", "exchange.hub_client.connection", "exchange.hub_client.session",
-    "exchange.hub_client.slots", "exchange.hub_client.state_transfer",
-    "exchange.deadline", "exchange.drain_delay", "observe.events",
-    "semi_sync.healing", "semi_sync.merge_watch", "semi_sync.streaming_loop", "semi_sync.streaming_gateway",
-)  # fmt: skip
 
 
 @contextmanager
@@ -40,9 +33,7 @@ def virtual_network(lease_s: float = 5.0) -> Iterator[VirtualNetwork]:
 
     network = VirtualNetwork(lease_s)
     with ExitStack() as stack:
-        for name in TIMED:
-            module = importlib.import_module(f"torchtitan_diloco.{name}")
-            stack.enter_context(mock.patch.object(module, "time", network.clock))
+        stack.enter_context(runtime.replaced(time=network.clock))
         stack.enter_context(mock.patch("torchtitan_diloco.semi_sync.session.in_background", at_once))
         yield network
 
@@ -113,7 +104,6 @@ class Site:
         setup.settings |= self.settings
         setup.trace.event("start", method=self.config.method)
         self.method = method = make_method(setup)
-        method.now = clock.monotonic
         clock.at(clock.now + seconds, partial(setup.drain.request, "walltime"))
         try:
             return self._train(learner)

@@ -85,7 +85,7 @@ class Wan:
             [
                 sys.executable,
                 "-m",
-                "benchmarks.emulated_wan",
+                "harness.emulated_wan",
                 str(sites),
                 congestion or "",
                 "shared" if shared_uplink else "",

@@ -9,8 +9,8 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from benchmarks.harness.guarded_runs import Case, Island, Result
 from benchmarks.speed_up.arms import RECIPE, RECIPE_LINK
+from harness.guarded_runs import Case, Island, Result
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.scenario import build_scenario

@@ -14,9 +14,9 @@ from typing import Any
 
 import psutil
 
-from benchmarks.harness.events import events
+from harness.events import events
 
-REPO = Path(__file__).parents[2]
+REPO = Path(__file__).parents[1]
 QUICKSTART = REPO / "train_configs" / "quickstart.toml"
 CLOSED = "http://127.0.0.1:9"
 """A closed port, so that any network access through this proxy fails immediately."""

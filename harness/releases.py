@@ -5,7 +5,7 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-REPO = Path(__file__).parents[2]
+REPO = Path(__file__).parents[1]
 
 
 def extract(commit: str, path: str, folder: Path) -> None:
