@@ -11,13 +11,14 @@ _INTRODUCTION = """# Supported combinations
 <!-- Generated: python -m torchtitan_diloco.config.support > docs/reference/support.md -->
 
 Each column is a `semi_sync.method`; [methods.md](../guides/methods.md) compares them. The method `none` exchanges nothing.
+`decoupled` keeps the steps of its overlap by default, and has `semi_sync.decoupled.apply` in place of `semi_sync.apply`.
 
 | Cell | Meaning |
 |---|---|
 | yes | Supported. A feature is supported over all of the method's transports. |
 | Transport names | Supported over these transports only |
 | no | Rejected with an error |
-| unused | Accepted with a note from `validate`, but has no effect |
+| unused | Accepted with a warning from `validate`, but has no effect |
 """
 
 
@@ -66,7 +67,7 @@ FEATURES = (
         lambda m: m.token_budget,
     ),
     Feature(
-        "[Keeping the overlap's steps with `semi_sync.apply`](../guides/methods.md#keep-the-steps-of-the-overlap)",
+        "[The key `semi_sync.apply`](../guides/methods.md#keep-the-steps-of-the-overlap)",
         "--semi_sync.apply rebase",
         lambda m: m.shared_anchor and not m.hub_clock,
     ),
