@@ -9,6 +9,7 @@ from torchtitan_diloco.titan.version import require_supported_pair
 if __name__ == "__main__":
     listen()  # a signal would otherwise kill the process during TorchTitan's ten-second import
 
+import gc
 import logging
 import os
 import shlex
@@ -302,9 +303,30 @@ class IslandProcess:
         if self._lease is not None:
             say("\n  ".join(["timeouts:", *timeouts(resolved.config)]))
         import_trainer()
+        follows_run = resolved.config.data.held_out_from == "auto" and not _has_checkpoint(resolved, folder)
         trainer_config = configure(resolved)
         say_findings(resolved)
-        train(trainer_config, self._on_built)
+        self._train(trainer_config, folder, follows_run=follows_run)
+
+    def _train(self, trainer_config: Any, folder: Path, *, follows_run: bool) -> None:
+        """Train. With ``follows_run``, start once more if the run refuses the island's choice of held-out samples."""
+        from torchtitan_diloco.data.auditing.ledger import LEDGER, has_joined
+        from torchtitan_diloco.outer.identity import HELD_OUT_FROM
+        from torchtitan_diloco.titan.held_out_loader import with_other_placement
+
+        other = with_other_placement(trainer_config) if follows_run else None
+        try:
+            train(trainer_config, self._on_built)
+            return
+        except UserError as refusal:
+            if other is None or HELD_OUT_FROM not in str(refusal) or has_joined(folder):
+                raise
+        if self._lease is not None:
+            say(f'starting again with data.held_out_from = "{other.dataloader.held_out_from}", as in the run')
+            # Later jobs take the placement from the ledger's first line.
+            (folder / LEDGER).write_bytes(b"")
+        gc.collect()  # frees the first trainer's model
+        train(other, self._on_built)
 
     def _on_built(self) -> None:
         self._has_trainer = True

@@ -39,7 +39,12 @@ from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.titan import cpu
-from torchtitan_diloco.titan.api import backward_passes, gradient_norm, local_batch_size
+from torchtitan_diloco.titan.api import (
+    backward_passes,
+    collect_skipped_garbage,
+    gradient_norm,
+    local_batch_size,
+)
 from torchtitan_diloco.titan.branch import BranchRecord, start_branch
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.cuda_graphs import GraphSafeTrainer
@@ -48,7 +53,7 @@ from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
 from torchtitan_diloco.titan.identity import architecture
 from torchtitan_diloco.titan.load_step import LoadStepCheck
 from torchtitan_diloco.titan.lr_schedule import ScheduleScale, apply_schedule, hold_at_end, move_schedule
-from torchtitan_diloco.titan.method_setup import build_setup, restore_method
+from torchtitan_diloco.titan.method_setup import build_setup, ends_run, restore_method
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
@@ -194,6 +199,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.metrics_processor.follow(self.trace, self.group, self.config.semi_sync.num_islands, deadline)
         if isinstance(self.checkpointer, IslandCheckpointManager):
             self.checkpointer.record = self.record
+            self.checkpointer.ends_run = partial(ends_run, self.method, setup)
             record = BranchRecord(self.method, setup)
 
             def outer_state() -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
@@ -231,6 +237,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         try:
             if self.group.any(self.drain.is_set()):
                 raise Resumable("asked to stop before it had entered the run")
+            self._require_state_to_serve()
             self.drain.doing = "membership wait"
             self._continue_after(self.method.join(self.step))
             self._load_step.joined(self.step)
@@ -401,6 +408,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         """Continue after ``step``. The learning rate follows the run's progress, not the island's step count."""
         has_own_pace = self.config.island.own_sync_every is not None or self.config.token_budget
         if step != self.step or has_own_pace:
+            collect_skipped_garbage(self, self.step, step)
             self.step = step
             self.trace.step = step
             move_schedule(self.lr_schedulers, self.method.schedule_step(step))
@@ -422,8 +430,15 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self.drain.request(str(why))
             self.trace.cause = HUB if isinstance(why, HubUnavailable) else ""
 
+    def _require_state_to_serve(self) -> None:
+        """Raise RunEnded if the island has finished, and its checkpoint lacks what a late peer would fetch."""
+        if not getattr(self.checkpointer, "has_only_final_model", False):
+            return
+        if not (self.checkpointer.has_weights and isinstance(self.method, OuterLoop)):
+            raise RunEnded(f"the run is finished, and its model is in the checkpoint of step {self.step}")
+
     def _end_without_training(self, reason: str) -> None:
-        """Report the island as done, which ends its Slurm chain, although it lacks the final model."""
+        """Report the island as done, which ends its Slurm chain, although it has not joined the run."""
         self.drained = True
         self.method.leave("drain")
         if self.group.is_gateway:

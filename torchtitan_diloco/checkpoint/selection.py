@@ -49,10 +49,12 @@ def choose(
     ranks: Ranks,
     delete: Callable[[Path], None],
     discarded: Collection[Path] = (),
+    ends_run: Callable[[int, Path], bool] = lambda step, folder: False,
 ) -> Choice:
     """Select a checkpoint. Call on all ranks, which verify the files in parallel.
 
-    Those that a requested rollback has ``discarded`` are the last resort.
+    Those that a requested rollback has ``discarded`` are the last resort. A checkpoint of the model alone is selected
+    only if it ``ends_run``, because an earlier one would train the end of that run again.
 
     Raises:
         UserError: No checkpoint is usable, although one is ``required`` or was completed earlier. A run must not silently
@@ -69,7 +71,7 @@ def choose(
     ):  # log incomplete ones, then try the newest
         if step not in (-1, step_of(one.path)):
             continue
-        why = _rejection_reason(one, ranks)
+        why = _rejection_reason(one, ranks, ends_run)
         if not why and one.seal:
             return Choice(one.seal, excludes, step != -1 and one.seal != newest, step != -1)
         wrong.append(f"{one.path.name} ({why})")
@@ -133,13 +135,14 @@ def _tidy(folder: Path, delete: Callable[[Path], None]) -> list[Found]:
     return checkpoints(folder)
 
 
-def _rejection_reason(one: Found, ranks: Ranks) -> str:
+def _rejection_reason(one: Found, ranks: Ranks, ends_run: Callable[[int, Path], bool]) -> str:
     if one.seal is None:
         return one.why_not
-    if not one.seal.is_resumable:
-        return "it holds the model only (checkpoint.last_save_model_only)"
     names = _share(sorted(one.seal.files), ranks)
-    return next(filter(None, ranks.collect(broken(one.path, one.seal.files, names))), "")
+    damage = next(filter(None, ranks.collect(broken(one.path, one.seal.files, names))), "")
+    if damage or one.seal.is_resumable or ends_run(one.seal.step, one.path):
+        return damage
+    return "it holds the model only (checkpoint.last_save_model_only)"
 
 
 def _share(names: Sequence[str], ranks: Ranks) -> list[str]:

@@ -132,6 +132,11 @@ FEATURES = (
         lambda m: m.shared_anchor,
     ),
     Feature(
+        "[Keeping pace with the fastest island](../guides/methods.md#unequal-islands)",
+        "--semi_sync.keep_pace true",
+        lambda m: m.shared_anchor,
+    ),
+    Feature(
         "[A sync interval per island](../guides/troubleshooting.md#slow-islands)",
         "--island.own_sync_every 50",
         lambda m: not m.hub_clock,

@@ -43,6 +43,7 @@ class LearningCheck:
         self._interval = sync_every * math.ceil(MIN_STEPS / sync_every)
         self._uses_graphs = uses_graphs
         self._inspects_next = True
+        self._inspected = 0  # the latest inspected step
         self._idle_steps = 0
         self._before: list[torch.Tensor] | None = None  # the checksums before an inspected step
         self._must_move = False
@@ -57,7 +58,9 @@ class LearningCheck:
 
     def before_step(self, step: int) -> None:
         self._before = None
-        if self._inspects_next or step % self._interval == 0:
+        # A slow island may skip every multiple of the interval.
+        if self._inspects_next or step // self._interval != self._inspected // self._interval:
+            self._inspected = step
             self._before = self._checksums()
             self._must_move = self._has_effective_rate()
 

@@ -59,6 +59,7 @@ __all__ = [
     "Trainer",
     "Validator",
     "backward_passes",
+    "collect_skipped_garbage",
     "gradient_norm",
     "init_logger",
     "local_batch_size",
@@ -91,3 +92,11 @@ def gradient_norm(trainer: Trainer) -> torch.Tensor:
 def backward_passes(trainer: Trainer) -> int:
     """Return the gradient accumulation steps in one call of ``forward_backward_step``."""
     return trainer.gradient_accumulation_steps if V04 else 1
+
+
+def collect_skipped_garbage(trainer: Trainer, step: int, target: int) -> None:
+    """Run a garbage collection that a jump from ``step`` to ``target`` skips. TorchTitan turns Python's own off."""
+    collector = trainer.engine.garbage_collector if V04 else trainer.gc_handler
+    due = target - target % collector.gc_freq
+    if due > step:
+        collector.run(due)

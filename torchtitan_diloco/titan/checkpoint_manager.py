@@ -16,12 +16,13 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.state_dict_saver import AsyncSaveResponse
-from torchtitan.components.checkpointer import MODEL, OPTIMIZER, TRAIN_STATE
+from torchtitan.components.checkpointer import DATALOADER, MODEL, OPTIMIZER, TRAIN_STATE
 from torchtitan.components.checkpointer.dcp import AsyncMode
 from torchtitan.tools import filesystem
 
 from torchtitan_diloco.checkpoint import rollbacks
 from torchtitan_diloco.checkpoint.branch_point import RECORD
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker
 from torchtitan_diloco.checkpoint.dcp_metadata import accept_newer_metadata, stored_keys
 from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.checkpoint.empty_optimizer import has_trained, lacks_moments, zero_moments_if_empty
@@ -40,6 +41,7 @@ from torchtitan_diloco.observe.rollback_requests import run_folder_of
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
 from torchtitan_diloco.titan.model_check import check_resume
+from torchtitan_diloco.titan.upstream_loader import RankData
 from torchtitan_diloco.titan.warm_start import WarmStart, names_in
 
 logger = logging.getLogger(__name__)
@@ -90,6 +92,12 @@ class IslandCheckpointManager(WarmStart):
         """Whether a hub keeps the model, so that the island can continue after a purge of its checkpoints."""
         self.lost = ""
         """After such a purge, the error to raise unless the hub does have the model."""
+        self.ends_run: Callable[[int, Path], bool] = lambda step, folder: False
+        """Whether a checkpoint is the last one of the run, at the length that the run now has."""
+        self.has_only_final_model = False
+        """Whether the run is finished, and its last checkpoint has no optimizer state."""
+        self.has_weights = True
+        """False if that checkpoint is in Hugging Face's format, which is not loaded."""
         accept_newer_metadata()
         keep_qkv_sharded(arguments["model_parts"])
         super().__init__(config, **arguments)
@@ -290,6 +298,8 @@ class IslandCheckpointManager(WarmStart):
         self.asked_step = step, choice.is_asked
         if (seal := choice.seal) is not None and (record := self.record) is not None:
             self._on_rank_zero(lambda _: check_resume(record, folder / f"step-{seal.step}", seal.files))
+        if seal is not None and not seal.is_resumable:
+            return self._load_final_model(seal)
         self.exclude_from_loading = list(self._config.exclude_from_loading) if choice.excludes else []
         if choice.seal is not None and choice.seal.step > 0:
             self.exclude_from_loading += self._missing_states(choice.seal.step, choice.seal.states)
@@ -313,10 +323,21 @@ class IslandCheckpointManager(WarmStart):
             trainer.ntokens_seen = trainer.ntokens_seen * choice.seal.readers // self._readers()
         return loaded
 
+    def _load_final_model(self, seal: CommitMarker) -> bool:
+        """Load the step and the weights of a finished run that has saved only its model."""
+        self.has_only_final_model = True
+        self.has_weights = ".metadata" in seal.files
+        self.exclude_from_loading = [name for name in self.states if name != MODEL]
+        self.states[TRAIN_STATE].load_state_dict({"step": seal.step, "ntokens_seen": 0})
+        self._step = seal.step
+        return self.has_weights and bool(super()._load(-1))
+
     def _choose(self, folder: Path, asked: dict[str, Any], discarded: Collection[Path]) -> Choice:
         load = self._config.load
         try:
-            choice = choose(folder, asked, load == "required", self._ranks, self._delete, discarded)
+            choice = choose(
+                folder, asked, load == "required", self._ranks, self._delete, discarded, self.ends_run
+            )
             if choice.seal is None and load == "auto" and self.trace is not None:
                 require_none_before(folder, self.trace.folder, self._ranks)
         except Absent as error:
@@ -382,6 +403,8 @@ class IslandCheckpointManager(WarmStart):
         with suppress(UserError, AttributeError, ImportError):  # the load reports unreadable metadata
             if OPTIMIZER in state_dict and lacks_moments(names_in(checkpoint_id)):
                 del state_dict[OPTIMIZER]
+        if self.began_with is None and isinstance(data := state_dict.get(DATALOADER), RankData):
+            data.keep_parts(stored_keys(checkpoint_id, "checkpoint.folder"))
         try:
             with checkpoint_group(self.pg):
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)

@@ -1,6 +1,7 @@
 """TorchTitan's loader interface over a held-out set."""
 
 from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -8,8 +9,9 @@ from typing import Annotated, Any
 
 import tyro
 
+from torchtitan_diloco.data.auditing.ledger import has_joined
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches
-from torchtitan_diloco.data.reading.run_sources import ledger_placement
+from torchtitan_diloco.data.reading.run_sources import Placement, ledger_placement
 from torchtitan_diloco.data.reading.samples import Samples
 from torchtitan_diloco.outer.identity import HELD_OUT_FROM
 from torchtitan_diloco.titan.api import BaseDataLoader
@@ -64,7 +66,22 @@ def keep_held_out_samples(config: Any) -> None:
     """Let a trainer's configuration follow the run in its dump folder, which a flag may have set after the TOML was read."""
     if not getattr(config.dataloader, "held_out", 0):
         return
-    placement = ledger_placement([Path(config.dump_folder)]) or config.dataloader.held_out_from
+    _place(config, ledger_placement([Path(config.dump_folder)]) or config.dataloader.held_out_from)
+
+
+def with_other_placement(config: Any) -> Any:
+    """Return a copy of a trainer's configuration that holds out the other samples, or None if the island has to keep its own.
+
+    An island that has never joined cannot tell from its disk that its run began before 0.6.0, and holds out the "end".
+    """
+    if not getattr(config.dataloader, "held_out", 0) or has_joined(Path(config.dump_folder)):
+        return None
+    other = deepcopy(config)  # a trainer changes its configuration
+    _place(other, "end" if config.dataloader.held_out_from == "blocks" else "blocks")
+    return other
+
+
+def _place(config: Any, placement: Placement) -> None:
     config.dataloader.held_out_from = placement
     config.recorded_settings["data"]["held_out_from"] = placement
     config.agreement.pop(HELD_OUT_FROM, None)

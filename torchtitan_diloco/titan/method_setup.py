@@ -1,11 +1,13 @@
 """Build a method's dependencies from a constructed trainer."""
 
+import json
 import os
 from functools import partial
 from pathlib import Path
 
 from torchtitan.components.checkpointer import LR_SCHEDULER
 
+from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.milestones import is_milestone
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
@@ -17,6 +19,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import TOGETHER, Trace
+from torchtitan_diloco.outer.state import agreed_in
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.semi_sync.methods.sync.connect import open_lockstep
@@ -100,6 +103,16 @@ def _exchanged_parameters(trainer: Trainer, group: IslandGroup) -> IslandParamet
     if omit and not keep and config.checkpoint.enable:
         keep = group.broadcast(group.rank == 0 and frozen.were_exchanged(Path(trainer.checkpointer.folder)))
     return IslandParameters(trainer.model_parts, group, () if keep else omit)
+
+
+def ends_run(method: SemiSync, setup: Setup, step: int, folder: Path) -> bool:
+    """Return whether the verified checkpoint in ``folder`` leaves nothing to train or to merge."""
+    file = folder / DESCRIPTION
+    outer = json.loads(file.read_text()).get("outer") if file.exists() else None
+    if isinstance(method, OuterLoop) and outer:
+        clock = method.clock.amended(agreed_in(outer))
+        return step >= clock.last_step and outer["slot"] >= clock.slots
+    return step >= (method.last_step() or setup.steps)
 
 
 def restore_method(

@@ -2,12 +2,19 @@
 
 import logging
 import pickle
+import weakref
+from collections import ChainMap
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from itertools import cycle, islice
 from typing import Any
 
 from datasets import Dataset
 from torchtitan.components.checkpointer import DATALOADER
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.lifecycle.drain import outlast_signals
 from torchtitan_diloco.titan.api import DATA_PARALLEL, Trainer
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.partition import Reader, partition, sources_of
@@ -43,34 +50,89 @@ def partition_training_data(trainer: Trainer) -> None:
     mesh = trainer.parallel_dims.get_mesh(DATA_PARALLEL) if trainer.parallel_dims.dp_enabled else None
     rank, ranks = (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
     reader = Reader(rank=rank, ranks=ranks, island=island % islands, islands=islands)
-    state = _rebuild_grain_loader(trainer, reader) if V04 else _restrict_loader(trainer, reader)
+    state = RankData(trainer, reader)
     if config.checkpoint.enable:
         trainer.checkpointer.states[DATALOADER] = state
 
 
-def _rebuild_grain_loader(trainer: Trainer, reader: Reader) -> "PartitionState":
+def _open_part(trainer: Trainer, reader: Reader, loader: Any = None) -> tuple[Any, "PartitionState"]:
+    """Return a loader of the reader's part and its state. ``loader`` is one that TorchTitan has built for that reader."""
     config = trainer.config
-    shape = config.training.seq_len, config.training.num_tokens_per_microbatch_per_dp_rank
-    trainer.dataloader.close()
-    trainer.dataloader, sizes = grain_loader.build_loader(
-        config.dataloader, reader, "training", trainer.tokenizer, *shape
-    )
-    return PartitionState(grain_loader.GrainState(trainer.dataloader, reader), reader, sizes)
-
-
-def _restrict_loader(trainer: Trainer, reader: Reader) -> "PartitionState":
-    config, loader = trainer.config, trainer.dataloader
-    whole = loader
-    if reader.ranks > 1:
-        whole = config.dataloader.build(
-            dp_world_size=1,
-            dp_rank=0,
-            tokenizer=trainer.tokenizer,
-            seq_len=config.training.seq_len,
-            local_batch_size=loader.batch_size,
+    if V04:
+        shape = config.training.seq_len, config.training.num_tokens_per_microbatch_per_dp_rank
+        trainer.dataloader.close()
+        loader, sizes = grain_loader.build_loader(
+            config.dataloader, reader, "training", trainer.tokenizer, *shape
         )
+        return loader, PartitionState(grain_loader.GrainState(loader, reader), reader, sizes)
+    build = partial(
+        config.dataloader.build,
+        tokenizer=trainer.tokenizer,
+        seq_len=config.training.seq_len,
+        local_batch_size=trainer.dataloader.batch_size,
+    )
+    if loader is None:
+        loader = build(dp_world_size=reader.ranks, dp_rank=reader.rank)
+        outlast_signals(loader)
+    whole = build(dp_world_size=1, dp_rank=0) if reader.ranks > 1 else loader
     partition(loader, whole, reader, "training")
-    return PartitionState(loader, reader)
+    return loader, PartitionState(loader, reader)
+
+
+class RankData:
+    """The parts of the island's data that this rank reads, with their checkpoint state.
+
+    The island's first job makes one part for each rank. A position counts only within its part, so later jobs keep those
+    parts, whatever their size. With fewer ranks, a rank reads several parts in turn. With more, several ranks read the
+    same part, and each keeps only its share of the batches.
+    """
+
+    def __init__(self, trainer: Trainer, reader: Reader) -> None:
+        self._trainer = weakref.proxy(trainer)
+        self._reader = reader
+        self._count = reader.ranks  # of the island's parts
+        self._parts = [_open_part(trainer, reader, trainer.dataloader)]
+        trainer.dataloader = self._parts[0][0]
+
+    def keep_parts(self, keys: Iterable[str]) -> None:
+        """Take the parts of the checkpoint that has these flat keys. Call before it is loaded."""
+        reader = self._reader
+        count = sum(key.startswith(f"{DATALOADER}.dp_rank_") for key in keys)
+        if count in (0, reader.ranks):
+            return
+        self._count = count
+        numbers = range(reader.rank % count, count, reader.ranks)
+        self._parts = [_open_part(self._trainer, replace(reader, rank=n, ranks=count)) for n in numbers]
+        self._trainer.dataloader = self
+        if reader.rank == 0:
+            logger.warning(
+                "%d data-parallel rank(s) continue the %d part(s) of training.dataset that the checkpoint has; "
+                "see docs/reference/lighthouse.md#another-number-of-ranks",
+                reader.ranks,
+                count,
+            )
+
+    def __iter__(self) -> Iterator[Any]:
+        reader = self._reader
+        sharing = range(reader.rank % self._count, reader.ranks, self._count)
+        for part in cycle([iter(loader) for loader, _ in self._parts]):
+            # Ranks that share a part stay at the same position, so the checkpoint can take that of any of them.
+            batches = list(islice(part, len(sharing)))
+            if len(batches) < len(sharing):
+                return
+            yield batches[sharing.index(reader.rank)]
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(ChainMap(*(state.state_dict() for _, state in self._parts)))
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        for _, state in self._parts:
+            state.load_state_dict(state_dict)
+
+    def close(self) -> None:
+        """Close the loaders. Only TorchTitan 0.4 calls this."""
+        for loader, _ in self._parts:
+            loader.close()
 
 
 class PartitionState:
@@ -102,14 +164,8 @@ class PartitionState:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the position, or warn that it is one in another partition.
 
-        Raises UserError for another rank count or another TorchTitan version.
+        Raises UserError for another TorchTitan version.
         """
-        saved_ranks, ranks = state_dict["world_size"], self._loader.dp_world_size
-        if saved_ranks != ranks:
-            raise UserError(
-                f"parallelism: TorchTitan's loader was saved for {saved_ranks} data-parallel ranks, and there are {ranks}; "
-                'restore that number, or set checkpoint.exclude_from_loading = ["dataloader"]'
-            )
         position = pickle.loads(state_dict[self._key])  # noqa: S301  (TorchTitan unpickles the same bytes)
         if ("grain" in position) != V04:
             version, install = ("0.3", INSTALL_03) if V04 else ("0.4", INSTALL_04)

@@ -295,6 +295,10 @@ class SemiSyncConfig:
     apply: Literal["overwrite", "rebase"] = "overwrite"
     """What a result of "diloco" or "local_sgd" does with the steps trained during the `overlap`: "overwrite" discards them,
     as in the Streaming DiLoCo paper; "rebase" keeps them on top of the new anchor, for the fragment's next delta."""
+    keep_pace: bool = False
+    """With "diloco" or "local_sgd", slower islands take only the steps that fit between the syncs of the fastest, and
+    skip the rest. Implies `apply = "rebase"`. Runs then depend on timing, and are not repeatable. "decoupled" always
+    keeps pace (docs/guides/methods.md#unequal-islands)."""
 
     @property
     def traits(self) -> MethodTraits:
@@ -303,7 +307,9 @@ class SemiSyncConfig:
     @property
     def keeps_overlap(self) -> bool:
         """Whether the steps trained between a send and its result reach the model."""
-        return (self.decoupled.apply if self.traits.hub_clock else self.apply) == "rebase"
+        if self.traits.hub_clock:
+            return self.decoupled.apply == "rebase"
+        return self.keep_pace or self.apply == "rebase"
 
 
 @dataclass(kw_only=True, slots=True)

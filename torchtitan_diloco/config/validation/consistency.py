@@ -51,6 +51,7 @@ OMITTED_AT_DEFAULT = (
     "data.assignment",
     "transport.all_reduce",
     "semi_sync.apply",
+    "semi_sync.keep_pace",
     "semi_sync.decoupled.",
     "semi_sync.gossip.",
     *(f"semi_sync.merge.{key}" for key in ("rules", "ties_density", "dare_drop", "device", "consensus")),

@@ -193,6 +193,17 @@ RULES: tuple[Rule, ...] = (
         '("{0}") is not supported with semi_sync.method = "{1}"; remove it, or use "diloco" or "local_sgd"',
     ),
     _rule(
+        "semi_sync.keep_pace semi_sync.method",
+        lambda keeps, method: not keeps or method_traits(method).shared_anchor,
+        'is not supported with semi_sync.method = "{1}"; remove it, or use "diloco" or "local_sgd"',
+    ),
+    _rule(
+        "island.own_sync_every semi_sync.keep_pace",
+        lambda own, keeps: own is None or not keeps,
+        "({0}) fixes the island's steps per sync, which semi_sync.keep_pace chooses; in a new run, remove the island's "
+        "own interval, and in a run that has begun with it, remove semi_sync.keep_pace",
+    ),
+    _rule(
         "island.own_sync_every semi_sync.fragments semi_sync.module_fqns_per_fragment",
         lambda own, fragments, lists: own is None or own >= (len(lists) if lists else fragments),
         "({0}) must be at least the number of fragments, because each fragment is sent once per sync interval; raise "

@@ -287,6 +287,13 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
         )
     found += _expert_notes(c)
     found += merging_notes(c)
+    if c.semi_sync.keep_pace and c.semi_sync.apply == "overwrite" and origins["semi_sync.apply"] != DEFAULT:
+        found.append(
+            Finding(
+                'semi_sync.apply = "overwrite": has no effect, because semi_sync.keep_pace rebases',
+                "remove it",
+            )
+        )
     found += codec_notes(c)
     found += tuning_notes(c.semi_sync)
     if not c.checkpoint.enable:

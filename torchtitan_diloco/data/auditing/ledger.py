@@ -149,6 +149,12 @@ def read_ledger(path: Path) -> tuple[list[dict[str, Any]], int]:
     return entries, len(lines) - len(entries)
 
 
+def has_joined(folder: Path) -> bool:
+    """Return whether the ledger in an island's folder records more than the starts of jobs."""
+    path = folder / LEDGER
+    return path.exists() and any(entry is None or entry["kind"] != "start" for entry in _entries(path))
+
+
 def _entries(path: Path) -> Iterator[dict[str, Any] | None]:
     """Yield the entry of each line, or None if it is unreadable."""
     members = None
