@@ -126,6 +126,8 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "update_norm": SECONDS,
         "local_delta_norm": SECONDS,
         "local_steps": POSITIVE,
+        "late_s": each(lambda pair: WHOLE(pair[0]) and SECONDS(pair[1])),
+        "stride": NUMBER,
         "rejected": each(WHOLE),
     },
 }

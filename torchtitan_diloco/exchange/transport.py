@@ -16,6 +16,7 @@ from torchtitan_diloco.config.traits import TransportTraits, declare_transport
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import SlotResult
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.registry import TRANSPORT, Registry
@@ -157,6 +158,7 @@ class Waiting:
         why: The expected data, its source addresses and its progress.
         slot: The slot concerned, if any.
         brief: ``why`` before `more` added to it; "" if nothing was added.
+        late: The islands that have yet to reach the slot.
     """
 
     target: str | tuple[int, ...]
@@ -164,6 +166,7 @@ class Waiting:
     why: str
     slot: int | None = None
     brief: str = ""
+    late: tuple[int, ...] = ()
 
     def more(self, words: str) -> "Waiting":
         """Return a copy with text appended to the reason."""
@@ -197,6 +200,7 @@ class Hello:
         together: One launcher starts all of the run's islands, so they wait for each other as in a new run.
         lost_checkpoints: If the island's checkpoints are gone, the error to raise rather than supply the run's state.
         restored_standing: The ``OuterState.standing`` of the checkpoint that this job has loaded, or 0.
+        on_merge: ``TokenAccount.note_merge``, for a transport that has no receipts after a crash.
     """
 
     island: int
@@ -216,6 +220,7 @@ class Hello:
     together: bool = False
     lost_checkpoints: str = ""
     restored_standing: int = 0
+    on_merge: Callable[[int, int, int, str], None] | None = None
 
     @property
     def member(self) -> Member:
@@ -259,6 +264,18 @@ class Transport(ABC):
     def reached(self) -> int:
         """Return the run progress of the most advanced peer, or 0 if unknown. Blocks briefly."""
         return 0
+
+    def fastest_peer(self, step_s: float) -> Pace | None:
+        """Report this island's step time, and return the latest pace of the fastest other member. Must not block.
+
+        Only ``semi_sync.keep_pace`` needs this method. Return None if no other member has reported its step time.
+
+        Args:
+            step_s: Seconds per inner step. Peers get it together with the latest ``progress``.
+        """
+        raise UserError(
+            'semi_sync.keep_pace: this transport.kind cannot keep pace; use "gloo", "hub" or "spool"'
+        )
 
     @abstractmethod
     def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> None:

@@ -39,6 +39,7 @@ from torchtitan_diloco.net.spool_files import (
     read_piece,
 )
 from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.runtime import time
 
@@ -80,6 +81,7 @@ class Sender:
     last_note: dict[str, Any] = field(default_factory=dict)
     last_note_at: float = 0.0
     is_owed_note: bool = False
+    fastest: Pace | None = None
     awaited: set[int] = field(default_factory=set)
 
 
@@ -191,7 +193,8 @@ class SpoolReader:
         for sequence in broken:
             self._inbox.again(sender.member, sequence)
         try:
-            await self._request(sender.member, "POST", "/beat", note.body.get("beat"))
+            alive = await self._request(sender.member, "POST", "/beat", note.body.get("beat"))
+            sender.fastest = alive.get("fastest")
             sender.stranger = ""
         except RequestError as error:
             if error.kind == "stranger":
@@ -475,6 +478,7 @@ class SpoolReader:
             sender.stranger,
             noted,
             sorted(sender.awaited),
+            sender.fastest,
         ).to_json()
         quiet_s = time.monotonic() - sender.last_note_at
         is_keepalive = sender.is_owed_note and quiet_s >= KEEPALIVE_S

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Self
 import msgspec
 from msgspec import field
 
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.schema import Natural, convert
 
@@ -191,10 +192,14 @@ class Admitted(Body, frozen=True, omit_defaults=False):
 
 
 class Alive(Body, frozen=True, omit_defaults=False):
-    """Whether the island is admitted, and whether slots wait for islands to reconnect after a hub restart."""
+    """Whether the island is admitted, and whether slots wait for islands to reconnect after a hub restart.
+
+    With ``semi_sync.keep_pace``, ``fastest`` is the pace of the fastest other member.
+    """
 
     member: bool
     settling: bool = False
+    fastest: Pace | msgspec.UnsetType = msgspec.UNSET
 
 
 class Announcement(Body, frozen=True):
@@ -247,6 +252,7 @@ class HubNote(Body, frozen=True):
         why: The reason that its join is waiting.
         stranger, noted: The reason that it is not a member, and the sequence number of the note that showed this.
         awaited: The other islands for which its open slots are waiting.
+        fastest: As in ``Alive``.
     """
 
     read: list[str]
@@ -255,3 +261,4 @@ class HubNote(Body, frozen=True):
     stranger: str
     noted: int
     awaited: list[int] = []
+    fastest: Pace | None = None

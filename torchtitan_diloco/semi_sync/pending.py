@@ -53,6 +53,7 @@ class PendingSync:
         sent: With ``semi_sync.apply = "rebase"``, the fragment as it was sent. A withheld sync has none.
         stored: ``sent`` as a flat tensor, once it is gathered for a checkpoint. Empty except on the gateway.
         withdrawn: Whether the sync is kept only in case the run has merged it despite a stop.
+        polled_s, late_s: On the gateway, the wait for the outcome, and the part of it before each island had sent.
     """
 
     slot: int
@@ -71,6 +72,8 @@ class PendingSync:
     sent: OverdueSnapshot | None = field(default=None, compare=False)
     stored: torch.Tensor | None = field(default=None, compare=False)
     withdrawn: bool = False
+    polled_s: float = field(default=0.0, compare=False)
+    late_s: dict[int, float] = field(default_factory=dict, compare=False)
 
     @property
     def snapshot(self) -> OverdueSnapshot | None:

@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import wait
 from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 
@@ -34,6 +35,7 @@ from torchtitan_diloco.semi_sync.waiting import report
 logger = logging.getLogger(__name__)
 
 REJECTED = "was an outlier or not finite"
+FIRST_POLL_S = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -183,7 +185,7 @@ class StreamingGateway:
         try:
             if self._session.must_rejoin():
                 raise LineageSuperseded("the run is rolled back")
-            outcome = self.transport.result(flight.slot, 0.0 if cut_off else POLL_S)
+            outcome = self._await_result(flight, 0.0 if cut_off else POLL_S)
         except LineageSuperseded as reason:
             return Outcome(flight.slot, "behind", reason=str(reason))
         if outcome is None:
@@ -197,6 +199,17 @@ class StreamingGateway:
         self._apply(flight, outcome)
         # The outcome is broadcast, and the anchor reaches the ranks through the data path instead.
         return replace(outcome, advance=None)
+
+    def _await_result(self, flight: PendingSync, timeout_s: float) -> Outcome | None:
+        """Wait for the slot's outcome, and book that time to the islands that have yet to reach the slot."""
+        # Short waits come first, so that short stalls have a cause too.
+        timeout_s = min(timeout_s, max(FIRST_POLL_S, flight.polled_s / 4))
+        flight.polled_s += timeout_s
+        outcome = self.transport.result(flight.slot, timeout_s)
+        if outcome is None and (waiting := self.transport.waiting()):
+            for island in waiting.late:
+                flight.late_s[island] = round(flight.late_s.get(island, 0.0) + timeout_s, 3)
+        return outcome
 
     def _apply(self, flight: PendingSync, outcome: Outcome) -> None:
         outer = self._session.state
@@ -228,8 +241,10 @@ class StreamingGateway:
             self._path.flush()  # an offer that is still being encoded would escape the withdrawal
             self.transport.withdraw()
 
-    def record(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:
+    def record(self, flight: PendingSync, outcome: Outcome, stall_s: float, **fields: Any) -> None:
         setup = self._setup
+        if flight.late_s:
+            fields["late_s"] = sorted(flight.late_s.items())
         state = self._session.state.states[flight.fragment]
         if flight.withheld:
             outcome = self._session.guard.with_withheld(outcome)
@@ -241,6 +256,7 @@ class StreamingGateway:
             outcome,
             stall_s,
             **round_fields(flight.report),
+            **fields,
         )
 
     def warn_of_outage(self, slots: Sequence[int], remind_s: float) -> None:

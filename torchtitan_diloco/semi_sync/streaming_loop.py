@@ -14,6 +14,7 @@ from torchtitan_diloco.semi_sync.entry_plan import Situation
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.loss_guard import Verdict
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
+from torchtitan_diloco.semi_sync.pace import PaceKeeper
 from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync
 from torchtitan_diloco.semi_sync.session import POLL_S, Session
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
@@ -32,7 +33,9 @@ class StreamingLoop(OuterLoop):
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
-        self.rebases = setup.config.keeps_overlap and setup.config.overlap > 0
+        self._pace = PaceKeeper(self.session_calls) if setup.config.keep_pace else None
+        sends_early = setup.config.keep_pace and len(self.fragments) > 1
+        self.rebases = setup.config.keeps_overlap and (setup.config.overlap > 0 or sends_early)
         """Whether results keep the steps that were trained since their sends."""
         parts = self.data_path, self.data, self.token_account
         self._gateway = StreamingGateway(setup, self.session, *parts) if self.session else None
@@ -46,6 +49,28 @@ class StreamingLoop(OuterLoop):
     def send(self, slot: int) -> None:
         """Add a pending sync for ``slot`` and offer the island's contribution."""
 
+    def send_next(self, step: int) -> bool:
+        """Send the next slot after ``step``. Return False if the guard makes that slot wait while the island trains on."""
+        with self.setup.drain.during("snapshot"):
+            if self.check_loss(step, self.next_slot).action == "defer":
+                return False
+            self.send(self.next_slot)
+        self.next_slot += 1
+        return True
+
+    def keep_up(self, step: int) -> int:
+        """With ``semi_sync.keep_pace``, also skip the steps that the fastest island has made meanwhile."""
+        step = super().keep_up(step)
+        if self._pace is None:
+            return step
+        # The others cannot get far past a slot that this island has yet to send.
+        reached = self._pace.end_step(step, limit=self.clock.due(self.next_slot))
+        self.loss_guard.skip(reached - step)
+        results = sum(self.is_due(flight, reached) for flight in self.flights)
+        if results > max(1, len(self.fragments) / 2):
+            self.loss_guard.outdate()
+        return reached
+
     def exchange(self, step: int, at_once: bool = False) -> int:
         """Run the slots due after ``step``, and further ones while the island has no data. Return the step to continue from.
 
@@ -53,13 +78,44 @@ class StreamingLoop(OuterLoop):
         """
         self.withdrawn = False
         step = self.apply_and_send(step, at_once)
+        if self._pace:
+            step = self._make_room_for_step(self._pace, step)
         step = self._wait_for_shards(step)
         self.data.weigh(self.live_config.weights(self.next_slot))
         # A spent token budget ends the run, whichever step this island has reached.
         if self.budget and self.complete():
             self._drop_unmerged_steps()
-            step = max(step, self.clock.last_step)
+            # An island that keeps pace may have skipped past the end before it knew of it.
+            trained = min(step, self.setup.trace.step) if self._pace else step
+            step = max(trained, self.clock.last_step)
         self.token_account.publish()
+        if self._pace:
+            self._pace.begin_step()
+        return step
+
+    def _make_room_for_step(self, pace: PaceKeeper, step: int) -> int:
+        """Send the slots that faster islands will reach during this island's next step. Return the step to continue from.
+
+        If results are rebased, the island sends early and trains meanwhile. Otherwise, and while the slot's fragment is
+        still in flight, it skips ahead and waits.
+        """
+        began = step
+        while is_late := pace.would_delay(step, due := self.clock.due(self.next_slot)):
+            # No slot would merge the steps after a final one.
+            if self.rebases and due < self.clock.last_step and self.may_send(self.next_slot):
+                if not self.send_next(step):
+                    break
+                continue
+            target = min(self.flights[0].apply_at, self.clock.last_step) if self.flights else due
+            # Waiting does not help at the end of the run, during an outage, or while the guard defers a slot.
+            is_blocked = self.withdrawn or target <= step
+            if is_blocked or not pace.may_idle(step - began, self.clock.every(self.next_slot)):
+                break
+            self.loss_guard.skip(target - step)
+            step = self.apply_and_send(target, at_once=False)
+            self._report_progress(step)
+            pace.end_wait()
+        pace.count_idle(step - began, fits=not is_late)
         return step
 
     def _drop_unmerged_steps(self) -> None:
@@ -236,7 +292,8 @@ class StreamingLoop(OuterLoop):
 
     def _record_round(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:
         if self._gateway:
-            self._gateway.record(flight, outcome, stall_s)
+            pace = {"stride": round(self._pace.stride, 2)} if self._pace else {}
+            self._gateway.record(flight, outcome, stall_s, **pace)
 
     def _cause_of_loss(self, flight: PendingSync, outcome: Outcome) -> Cause:
         """Name the reason for any tokens that a committed slot has neither merged nor left in the weights."""

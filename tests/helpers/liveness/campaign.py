@@ -254,11 +254,11 @@ class Campaign:
 
 
 @contextmanager
-def campaign(folder, seed=0, islands=None, tokens=250, **settings):
+def campaign(folder, seed=0, islands=None, tokens=250, kind=Campaign, **settings):
     """A failure lists the seed's jobs and faults."""
     rng = random.Random(seed)
     with ExitStack() as stack:
-        run = Campaign(stack, folder, rng, islands or rng.choice([2, 2, 3, 4]), tokens, **settings)
+        run = kind(stack, folder, rng, islands or rng.choice([2, 2, 3, 4]), tokens, **settings)
         try:
             yield run
         except BaseException as error:

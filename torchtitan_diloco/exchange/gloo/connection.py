@@ -14,6 +14,7 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.outer.lineage import is_superseded
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import standing, unpack
 from torchtitan_diloco.runtime import time
@@ -52,6 +53,7 @@ class Connection:
     Attributes:
         membership, primary: Set by ``open``.
         overdue: The islands that have held up this island's slots for too long. The slot exchange sets it.
+        pace: See ``Note``. The transport sets it.
         last_received: Returns ``Rendezvous.last_received``. The state transfer sets it.
         excluded: Why this island has left the running islands and must join again, or "".
         is_overdue: Whether that is because of a slot that was held up for too long.
@@ -81,6 +83,7 @@ class Connection:
         self.links = PeerLinks(cut_s, lambda: self.membership.describe(), self._on_message)
         self.overdue: tuple[int, ...] = ()
         self.last_received: Callable[[], float] = lambda: float("-inf")
+        self.pace: Pace | None = None
         self.excluded = ""
         self.is_overdue = False
         self._non_primary_since: float | None = None
@@ -156,6 +159,11 @@ class Connection:
         members = self._epoch.members if self._epoch is not None else ()
         return members if self._me in members else ()
 
+    def fastest_peer(self) -> Pace | None:
+        others = set(self.members()) - {self._me}
+        notes = [p.note for p in self.membership.peers if p.member in others]
+        return min((note.pace for note in notes if note and note.pace), default=None)
+
     def behind(self, expected: Iterable[int]) -> list[int]:
         """Return the islands that are absent or behind this one and have not announced their departure.
 
@@ -215,6 +223,7 @@ class Connection:
             is_downloading=time.monotonic() - self.last_received() < DOWNLOAD_S,
             silent=self.links.silent(),
             overdue=self.overdue,
+            pace=self.pace,
         )
 
     def _on_message(self, peer: Peer) -> None:

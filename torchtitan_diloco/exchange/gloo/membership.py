@@ -19,6 +19,7 @@ import msgspec
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, end_mark_of, mark_of
 from torchtitan_diloco.exchange.peer.messages import Epoch
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import standing, unpack
 from torchtitan_diloco.outer.saved_membership import RUNNING, SavedMembership
@@ -41,6 +42,7 @@ class Note:
         silent: See ``PeerLinks.silent``.
         overdue: The islands that have held up its slots for ``island.unmerged_timeout_s``.
         is_saving: A newer membership than ``saved`` is on its way to the disk, and may lack any island that was absent.
+        pace: With ``semi_sync.keep_pace``, its step time and its step.
     """
 
     saved: SavedMembership
@@ -52,6 +54,7 @@ class Note:
     silent: dict[int, float] = field(default_factory=dict)
     overdue: tuple[int, ...] = ()
     is_saving: bool = False
+    pace: Pace | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,6 +33,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.amendments import amended, differences, differing_values
 from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
+from torchtitan_diloco.outer.identity import HELD_OUT_FROM
 from torchtitan_diloco.outer.lineage import several_ends
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
@@ -185,18 +186,23 @@ class Rendezvous:
         clock = self._hello.clock
         return clock is not None and state.slot >= clock.amended(state.amendments).slots
 
-    def _raise_if_ended(self, state: OuterState) -> None:
-        """After a wait for peers in vain, raise RunEnded if they have finished the run and left."""
+    def finished_islands(self, state: OuterState) -> list[int]:
+        """Return the islands that have told the Lighthouse that they have finished a run of this length."""
         clock = self._hello.clock
         if clock is None or self._stop.is_set():
-            return
+            return []
         length = clock.budget.in_effect(state.amendments).tokens if clock.budget else clock.steps
         marks = {}
         with suppress(Resumable):
             marks = read_end_marks(self._membership.address, self._hello.run_id, state.generation)
-        finished = sorted(island for island, reached in marks.items() if reached >= length)
+        return sorted(island for island, reached in marks.items() if reached >= length)
+
+    def _raise_if_ended(self, state: OuterState) -> None:
+        """Raise RunEnded if peers have finished the run and left."""
+        clock = self._hello.clock
+        finished = self.finished_islands(state)
         if finished and self._hello.island not in finished:  # otherwise it has gone back on purpose
-            what = "spent the run's token budget" if clock.budget else "finished the run"
+            what = "spent the run's token budget" if clock and clock.budget else "finished the run"
             raise RunEnded(
                 f"islands {finished} have {what} and left, so the final model is in their "
                 f"checkpoints; for a new run, choose another job.name or {RESET}"
@@ -354,6 +360,10 @@ class Rendezvous:
             return [] if self._rule.is_restart(peers) else self._missing(founders(peers))
 
         goal = partial(self._rule.describe, state, self._patience_s)
+        peers = self._membership.peers
+        # A launcher restarts the finished islands too, and they serve the final state.
+        if not (self._hello.together or holders(peers) or is_decided(peers)):
+            self._raise_if_ended(state)
         try:
             return self._wait(goal, is_decided, whom, keep_waiting=self._request_bootstrap)
         except Resumable:
@@ -469,7 +479,9 @@ class Rendezvous:
                 try:
                     self._check_settings(peer, state)
                 except UserError as error:
-                    disagreements.append(error)
+                    # A new site of a run that has begun returns with the run's held-out samples.
+                    if not (state.slot > peer.slot == 0 and HELD_OUT_FROM in str(error)):
+                        disagreements.append(error)
             outvoted = bool(disagreements) and self._is_outvoted(self._hello.member, others, state)
         except httpx.HTTPError as error:
             logger.warning("an island was lost while bootstrapping: %s", error)

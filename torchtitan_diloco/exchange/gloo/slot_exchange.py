@@ -239,7 +239,8 @@ class SlotExchange:
         )
         peers = self._connection.membership.peers
         addresses = ", ".join(f"island {p.island} is {p.url}" for p in peers if p.island in islands)
-        waiting = Waiting(target, since, f"{offer.phase.value} of slot {offer.slot}", offer.slot)
+        late = tuple(islands) if offer.phase is Phase.HEADERS else ()
+        waiting = Waiting(target, since, f"{offer.phase.value} of slot {offer.slot}", offer.slot, late=late)
         self.waiting = waiting.more(addresses)
 
     def _peer(self, member: Member) -> Peer | None:

@@ -54,6 +54,8 @@ class StateTransfer:
     def join(self, hello: Hello, state: OuterState, adopted: Callable[[OuterState, int], None]) -> Joined:
         """Implement ``Transport.join``. ``adopted`` is called with each state and step that the island continues from."""
         connection = self._connection
+        assert self._committed is not None
+        self._committed.on_merge = hello.on_merge
 
         def must_follow_rollback() -> bool:
             return connection.is_rolled_back and not hello.finished
@@ -72,7 +74,8 @@ class StateTransfer:
         connection.last_received = lambda: self.rendezvous.last_received
         if hello.finished:
             # With elastic data, sites may have been added and retired.
-            expected = state.leases.islands if state.leases else range(hello.num_islands)
+            expected = set(state.leases.islands if state.leases else range(hello.num_islands))
+            expected -= set(self.rendezvous.finished_islands(state))
             return self.rendezvous.serve(lambda: connection.behind(expected))
         return self.rendezvous.join(state)
 

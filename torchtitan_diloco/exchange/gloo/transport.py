@@ -27,6 +27,7 @@ from torchtitan_diloco.exchange.transport import (
     register_transport,
 )
 from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 
@@ -57,6 +58,7 @@ class GlooTransport(Transport):
         self._states = StateTransfer(self._connection, self._slots.report_wait)
         self._drain_delay = DrainDelay()
         self._left = False
+        self._step_s = 0.0
         self._budget = 0  # of the published state
         self._generation = 0  # of the published state
         self._steps = 0  # of the run
@@ -112,6 +114,11 @@ class GlooTransport(Transport):
     def progress(self, step: int) -> None:
         self._states.progress(step)
         self._drain_delay.stepped()
+        self._connection.pace = Pace(self._step_s, step) if self._step_s else None
+
+    def fastest_peer(self, step_s: float) -> Pace | None:
+        self._step_s = step_s
+        return self._connection.fastest_peer()
 
     def publish(self, state: OuterState) -> None:
         self._states.publish(state)

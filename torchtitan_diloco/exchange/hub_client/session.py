@@ -39,6 +39,7 @@ from torchtitan_diloco.observe.summary.model import UNVERSIONED
 from torchtitan_diloco.outer.amendments import NEWER
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.features import MARKER, upgrade_message
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import threading, time
@@ -88,6 +89,7 @@ class Session:
         self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
         self._step = 0
         self._step_s = 0.0
+        self._fastest: Pace | None = None
         self._heartbeat_due = threading.Event()
         self._is_rejoining = False  # in the thread that a refused heartbeat has started
         self._last_response = time.monotonic()
@@ -140,6 +142,11 @@ class Session:
         if step_s is not None:
             self._step_s = step_s
             self._heartbeat_due.set()
+
+    def fastest_peer(self, step_s: float) -> Pace | None:
+        """Set the step time that heartbeats carry, and return the pace in the hub's latest reply."""
+        self._step_s = step_s
+        return self._fastest
 
     def retry(self, call: Callable[[], T], deadline: Deadline | None) -> T:
         """Retry with backoff until success or ``deadline``. Slot threads pass no deadline and retry indefinitely.
@@ -329,6 +336,7 @@ class Session:
         if not self._is_rejoining:
             self._last_in_touch = self._last_response
         self._settling = answer.settling
+        self._fastest = answer.fastest or None
         return answer
 
     @property

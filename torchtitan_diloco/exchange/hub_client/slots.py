@@ -226,7 +226,8 @@ class SlotExchange:
             else:
                 target = tuple(reply.islands) or "the hub"
                 why = f"{reply.phase} of slot {slot}, through the hub at {self._connection.url}"
-                self._connection.show(Waiting(target, since, why, slot))
+                late = tuple(reply.islands) if reply.phase == "headers" else ()
+                self._connection.show(Waiting(target, since, why, slot, late=late))
                 with self._changed:
                     offer.uploaded = not reply.missing
                     self._changed.notify_all()

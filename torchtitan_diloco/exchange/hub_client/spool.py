@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from msgspec import UNSET
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import UserError
@@ -51,6 +52,7 @@ from torchtitan_diloco.net.spool_files import (
     read_piece,
 )
 from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import ShardedTensor, chunks_of, write_bytes
 from torchtitan_diloco.runtime import threading, time
@@ -145,6 +147,7 @@ class SpoolLink:
         self._awaited: list[int] = []  # the islands that the hub is waiting for, as of its latest note
         self._awaited_until = float("-inf")
         self._note_seen = -1
+        self._fastest: Pace | None = None
         self.heard = time.monotonic()
         """When the latest message from the hub arrived, or a large one was on its way."""
         self._beat_body: Any = {"step": 0, "slot": 0, "idle_s": 0.0}
@@ -314,7 +317,8 @@ class SpoolLink:
                 self._note()
             if self._stranger:
                 raise RequestError("stranger", self._stranger)
-        return Alive(member=True).to_json()  # until a note of the hub says otherwise
+        # The island is a member until a note of the hub says otherwise.
+        return Alive(member=True, fastest=self._fastest or UNSET).to_json()
 
     def _watch_transfers(self, since: float) -> None:
         """Report a response whose parts have grown, or a state that the mirror is uploading out of sight."""
@@ -589,6 +593,7 @@ class SpoolLink:
                     request.lost = request.sent
         self._why = note.why
         self._awaited = note.awaited
+        self._fastest = note.fastest
         self._awaited_until = time.monotonic() + AWAITED_S
         if note.stranger and note.noted > self._joined_as:
             self._stranger = note.stranger

@@ -32,6 +32,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.observe.reading import EventTail
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 from torchtitan_diloco.runtime import time
@@ -148,6 +149,9 @@ class HubTransport(DecoupledTransport):
     def progress(self, step: int) -> None:
         self._session.report(step)
         self._drain_delay.stepped()
+
+    def fastest_peer(self, step_s: float) -> Pace | None:
+        return self._session.fastest_peer(step_s)
 
     def reached(self) -> int:
         with contextlib.suppress(Unreachable, RequestError):

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from msgspec import UNSET
 
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.hub.core.amendment_queue import fitted, require_values
@@ -186,7 +187,9 @@ class Hub:
             entry.reached(slot)
         if entry.slot > before and not self.membership.needs_result(before):
             self._prune()
-        return Alive(member=entry.phase is Phase.MEMBER, settling=self.is_recovering).to_json()
+        keeps_pace = step_s > 0 and self.rounds is None
+        fastest = self.membership.fastest_other(member) if keeps_pace else None
+        return Alive(entry.phase is Phase.MEMBER, self.is_recovering, fastest or UNSET).to_json()
 
     def leave(self, member: Member, reason: str) -> None:
         """Remove an island, so that slots no longer wait for it. Raises RequestError."""

@@ -9,6 +9,7 @@ from typing import Any
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import generation_of
 
@@ -45,7 +46,7 @@ class MemberEntry:
         state: Description of the state it joined with.
         lease_s: Lease override for heartbeats sent through a spool.
         straggling: Whether it is skipped as a straggler until its next header.
-        step_s: Seconds per inner step as a decoupled island reports them; 0 until it has compiled.
+        step_s: Seconds per inner step of an island that is decoupled or keeps pace; 0 until it has compiled.
         warming: Whether it joined a running run and may still be compiling.
         late: Whether other islands were already taking steps when it was admitted.
         limit: The step beyond which it does not advance the run, while its work may yet be dropped.
@@ -288,6 +289,11 @@ class Membership:
         return sorted(
             entry.member.island for entry in entries if entry.first <= slot and not entry.straggling
         )
+
+    def fastest_other(self, member: Member) -> Pace | None:
+        """Return the pace of the fastest other member that slots wait for."""
+        others = [entry for entry in self.alive() if entry.member != member and not entry.straggling]
+        return min((Pace(entry.step_s, entry.step) for entry in others if entry.step_s), default=None)
 
     def window_s(self, islands: list[int], sync_every: int) -> float:
         """Return the time the slowest of ``islands`` needs for ``sync_every`` run steps, or 0 if unknown.

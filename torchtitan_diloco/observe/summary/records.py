@@ -89,6 +89,8 @@ class Round(Record):
     tokens: int = 0
     local_steps: int = 0
     exchange_s: float | None = None
+    late_s: tuple[tuple[int, float], ...] = ()
+    stride: float | None = None
 
 
 class Outlier(Record):

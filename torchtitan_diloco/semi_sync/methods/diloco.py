@@ -48,11 +48,8 @@ class DiLoCo(StreamingLoop):
         """Apply the due results, then send the due fragments. Return the step to continue from."""
         step = self.apply(step, at_once)
         while self.next_slot < self.clock.reached(step) and self.may_send(self.next_slot):
-            with self.setup.drain.during("snapshot"):
-                if self.check_loss(step, self.next_slot).action == "defer":
-                    break  # the slot waits while the island trains on
-                self.send(self.next_slot)
-            self.next_slot += 1
+            if not self.send_next(step):
+                break
             step = self.apply(step, at_once)  # without overlap, the result is due at once
         return step
 

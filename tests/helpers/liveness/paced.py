@@ -1,0 +1,69 @@
+"""Gloo campaigns of sites that keep pace, at speeds that differ and change."""
+
+from dataclasses import replace
+from unittest import mock
+
+from tests.helpers.liveness.campaign import Campaign
+from tests.helpers.liveness.lighthouse import STEP_S
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.outer.state import OuterState
+
+SHAPES = ((1, 0), (1, 2), (2, 2), (4, 0), (4, 1), (4, 3))
+"""Fragments and overlap."""
+SLOWNESS = (0.4, 0.4, 0.5, 0.7, 1, 1.3, 2, 4)
+"""Step times in units of ``STEP_S``. The longest step outlasts a sync interval of the shortest."""
+
+
+class PacedCampaign(Campaign):
+    """``shape`` has further [semi_sync] settings."""
+
+    def __init__(self, stack, folder, rng, islands, tokens, shape=None, **lighthouse):
+        super().__init__(stack, folder, rng, 0, tokens, **lighthouse)
+        shape = shape or dict(zip(("fragments", "overlap"), rng.choice(SHAPES), strict=True))
+        self.config = replace(
+            self.config, num_islands=islands, apply="overwrite", **{"keep_pace": True} | shape
+        )
+        self.log = [f"{islands} islands, {shape}"]
+        for _ in range(islands):
+            self.add_site()
+        self.merged = {}  # by fragment and lineage: the tokens of each participant
+        offered = {}
+        offer, commit = GlooTransport.offer, OuterState.commit
+
+        def observe_offer(transport, header, *arguments):
+            offered[header.island, header.slot] = header.tokens
+            offer(transport, header, *arguments)
+
+        def observe_commit(state, slot, index, advance, participants, *arguments):
+            after = commit(state, slot, index, advance, participants, *arguments)
+            self.merged.setdefault((index, after.lineage), {i: offered[i, slot] for i in participants})
+            return after
+
+        stack.enter_context(mock.patch.object(GlooTransport, "offer", observe_offer))
+        stack.enter_context(mock.patch.object(OuterState, "commit", observe_commit))
+
+    def search(self, faults):
+        self._change_speeds()
+        super().search(faults)
+
+    def _change_speeds(self):
+        for site in self.sites:
+            site.step_s = STEP_S * self.rng.choice(SLOWNESS)
+        self.note(f"steps of {[site.step_s for site in self.sites]} s")
+        self.clock.at(self.clock.now + self.rng.uniform(30, 400), self._change_speeds)
+
+    def require_final_model(self):
+        """Also require that the finished sites' accounts are exact, and that their schedules have ended."""
+        super().require_final_model()
+        for site in (site for site in self.sites if site.done and not site.is_running):
+            method = site.method
+            assert site.step == method.last_step()
+            assert method.schedule_step(site.step) >= 0.95 * site.steps
+            counts = method.token_account.counts()
+            assert counts.merged + sum(counts.lost.values()) == site.trained
+            for index, held in enumerate(site.saved_state["fragments"]):
+                lineage, merged = held["lineage"], 0
+                for _ in range(held["version"]):
+                    merged += self.merged[index, lineage].get(site.island.id, 0)
+                    lineage, _ = self.commits[index, lineage]
+                assert method.token_account.fragments[index].merged == merged, f"island {site.island.id}"
