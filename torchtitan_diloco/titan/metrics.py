@@ -44,7 +44,7 @@ class IslandMetrics(MetricsProcessor):
         self._steps = 0
         self._reported_step = 0
         self._begun_step = 0
-        self._overdue_step = 0
+        self._previous_step = 0  # the one that this job trained before
         self._in_step = False
         self.validation_sample: Callable[[], dict[str, int]] = dict  # a collective, set by the validator
         self._withheld: list[float] | None = None
@@ -78,7 +78,8 @@ class IslandMetrics(MetricsProcessor):
 
     def should_log(self, step: int) -> bool:
         """Also log the last step, and the step after a jump over a multiple of ``log_freq``."""
-        return bool(super().should_log(step)) or step in (self.last_step, self._overdue_step)
+        has_passed_multiple = 0 < self._previous_step < step - step % self.config.log_freq
+        return bool(super().should_log(step)) or has_passed_multiple or step == self.last_step
 
     def _build_metric_logger(self, *, config: Config, **arguments: Any) -> metrics.BaseLogger:
         # TorchTitan names the TensorBoard folder after the start time, so every restart would begin a new curve.
@@ -163,10 +164,9 @@ class IslandMetrics(MetricsProcessor):
     def begin_step(self, step: int) -> None:
         """``step`` is about to be trained, perhaps for the second time."""
         self._in_step = True
-        freq = self.config.log_freq
-        if self._begun_step and step // freq > self._begun_step // freq:
-            self._overdue_step = step
-        self._begun_step = step
+        if step != self._begun_step:
+            self._previous_step = self._begun_step
+            self._begun_step = step
         if self._curves is not None:
             self._curves.begin_step(step)
         # Under a method without an outer state, nothing else reports this rollback.

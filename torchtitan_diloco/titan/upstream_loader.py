@@ -88,7 +88,7 @@ class RankData:
     """
 
     def __init__(self, trainer: Trainer, reader: Reader) -> None:
-        self._trainer = weakref.proxy(trainer)
+        self._trainer: Trainer = weakref.proxy(trainer)
         self._reader = reader
         self._count = reader.ranks  # of the island's parts
         self._parts = [_open_part(trainer, reader, trainer.dataloader)]
