@@ -91,6 +91,9 @@ def test_a_run_of_0_5_0_resumes_and_moves_to_a_hub_and_back(start, tmp_path, tmp
     run = RunFolder(tmp_path / "outputs" / RUN)
     released = {"PYTHONPATH": str(unpack(RELEASES["0.5.0"], tmp_path_factory.mktemp("released")))}
 
+    file = tmp_path / "run.toml"
+    file.write_text(file.read_text().replace("keep_pace = true\n", ""))
+
     def island(number, flags="", **variables):
         command = SINGLE.replace("--island.id 1", f"--island.id {number}")
         return start(f"{command} --job.name {RUN} --training.steps 100000 {flags}", **variables)

@@ -42,6 +42,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "options": {"island.id": 1, "semi_sync.num_islands": 2},
     }
     cases["resumed"] = cases["reading"] | {"steps": 3}
+    for size, steps in ((1, 5), (3, 6)):
+        cases[f"resized-{size}"] = cases["reading"] | {"size": size, "steps": steps}
     run_cases(folder, cases)
     return folder
 
@@ -57,6 +59,11 @@ def test_losses_equal_those_of_a_single_rank(name: str, folder: Path) -> None:
 def test_ranks_divide_their_island_s_documents(folder: Path) -> None:
     assert facts(folder, "reading") == [[12, 13], [18, 19]]
     assert facts(folder, "resumed") == [[14], [20]]
+
+
+def test_fewer_or_more_ranks_continue_with_the_next_documents(folder: Path) -> None:
+    assert facts(folder, "resized-1") == [[15, 21]]
+    assert facts(folder, "resized-3") == [[16], [22], [17]]
 
 
 def test_an_empty_validation_set_is_refused(folder: Path) -> None:

@@ -108,8 +108,10 @@ def _exchanged_parameters(trainer: Trainer, group: IslandGroup) -> IslandParamet
 def ends_run(method: SemiSync, setup: Setup, step: int, folder: Path) -> bool:
     """Return whether the verified checkpoint in ``folder`` leaves nothing to train or to merge."""
     file = folder / DESCRIPTION
-    outer = json.loads(file.read_text()).get("outer") if file.exists() else None
-    if isinstance(method, OuterLoop) and outer:
+    saved = json.loads(file.read_text()) if file.exists() else {}
+    if isinstance(method, NoSync) and setup.tokens:
+        return bool(saved.get("tokens", 0) >= setup.tokens)
+    if isinstance(method, OuterLoop) and (outer := saved.get("outer")):
         clock = method.clock.amended(agreed_in(outer))
         return step >= clock.last_step and outer["slot"] >= clock.slots
     return step >= (method.last_step() or setup.steps)

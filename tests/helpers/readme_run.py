@@ -1,0 +1,48 @@
+"""The README's Lighthouse run, on TorchTitan's `llama3_8b` with a tiny model and a local copy of its dataset."""
+
+import json
+
+from tests.helpers.doc_pages import blocks, commands
+
+README = blocks("../README.md")
+(SNIPPET,) = (text for kind, text in README if kind == "toml" and "[lighthouse]" in text)
+((LIGHTHOUSE, TORCHRUN),) = (commands(text) for kind, text in README if kind == "sh" and "torchrun" in text)
+
+# All else stays TorchTitan's: the streaming loader, the profiler, TensorBoard, a log every ten steps, selective activation
+# checkpointing, the CUDA graph switch, a checkpoint every 500 steps, and a last checkpoint of the model alone.
+FILE = """
+[job]
+base = "llama3.llama3_8b"
+
+[model]
+hf_assets_path = "bundled:bpe2048"
+vocab_size = 2048
+n_layers = 1
+dim = 32
+n_heads = 2
+n_kv_heads = 2
+ffn_dim = 64
+
+[training]
+dataset_path = "c4"
+seq_len = 32
+steps = {steps}
+
+[checkpoint]
+enable = true
+
+"""
+
+
+def write_site(folder, port, steps):
+    """Write the run's file and the dataset. The longer heartbeat timeout is for a busy machine."""
+    (folder / "c4").mkdir(parents=True)
+    for number in range(4):
+        rows = (
+            {"text": f"{n} men went up to the city, and {n * 7} came down again."}
+            for n in range(number, 20000, 4)
+        )
+        (folder / f"c4/{number}.json").write_text("\n".join(map(json.dumps, rows)))
+    (folder / "c4/README.md").write_text('---\nconfigs:\n- config_name: en\n  data_files: "*.json"\n---\n')
+    snippet = SNIPPET.replace("lighthouse.example.org:29510", f"127.0.0.1:{port}")
+    (folder / "run.toml").write_text(FILE.format(steps=steps) + snippet + "heartbeat_timeout_s = 15\n")

@@ -1,0 +1,94 @@
+"""The README's commands on two sites of speeds 1 and 1/3, with TorchTitan's own defaults."""
+
+import os
+import signal
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from harness.ports import free_port
+from harness.real_run import RunFolder, offline
+from tests.helpers import event_schema
+from tests.helpers.readme_run import LIGHTHOUSE, TORCHRUN, write_site
+from tests.helpers.timeouts import HANG_S, until
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.status import run_status
+
+pytestmark = [pytest.mark.titan03, pytest.mark.timed, pytest.mark.timeout(1200)]
+
+STEPS, STEP_S = 700, (0.2, 0.6)
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Start the Lighthouse, and return a function that starts a site's job."""
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = offline() | {"PATH": path, "HF_HOME": str(tmp_path / "cache")}
+
+    def kill(process):
+        with suppress(psutil.NoSuchProcess):
+            for each in (*process.children(recursive=True), process):
+                each.kill()
+        process.wait()
+
+    def launch(site, command):
+        port = {"PET_MASTER_PORT": str(free_port())}  # the sites share a machine
+        process = psutil.Popen(
+            ["bash", "-c", f"exec {command}"], cwd=tmp_path / str(site), env=environment | port
+        )
+        stack.callback(kill, process)
+        return process
+
+    def job(site, ranks=1):
+        own = f"--island.id {site} --debug.pace_step_seconds {STEP_S[site]}"
+        return launch(site, TORCHRUN.replace("_node 8", f"_node {ranks}").replace("--island.id 0", own))
+
+    port = free_port()
+    for site in (0, 1):
+        write_site(tmp_path / str(site), port, STEPS)
+    with ExitStack() as stack:
+        launch(0, LIGHTHOUSE)
+        yield job
+
+
+def test_two_sites_get_through_a_walltime_stop_other_ranks_the_end_and_one_more_job(start, tmp_path):
+    fast, slow = runs = [RunFolder(tmp_path / f"{site}/outputs/run") for site in (0, 1)]
+    jobs = [start(0), start(1)]
+
+    def joint():
+        return [e for e in fast.events(0, "round") if e["participants"] == [0, 1]]
+
+    until(lambda: len(joint()) >= 2 or any(job.poll() is not None for job in jobs), "two joint merges")
+    assert joint()[1]["tokens"] == pytest.approx(133 * 32, rel=0.05) and joint()[1]["stall_s"] < 2
+
+    for job in jobs:
+        job.send_signal(signal.SIGUSR1)  # Slurm's warning, which reaches torchrun itself
+    for site, run in enumerate(runs):
+        jobs[site].wait(HANG_S)
+        assert run.state(site)["state"] == "resume"
+        assert run.events(site, "checkpoint")[-1]["step"] == run.state(site)["step"]
+
+    assert [job.wait(HANG_S) for job in (start(0), start(1, ranks=2))] == [0, 0]
+    assert joint()[-1]["tokens"] == pytest.approx(166 * 32, rel=0.05)
+    assert max(fast.digests(0).items()) == max(slow.digests(1).items())
+    rows = [run_status(read_folders(run.path))["islands"][site] for site, run in enumerate(runs)]
+    assert sum(row["tokens_merged"] for row in rows) == joint()[-1]["total_tokens"]
+    for site, run in enumerate(runs):
+        assert rows[site]["tokens_merged"] + rows[site]["tokens_lost"] == rows[site]["tokens_trained"]
+        logged = run.events(site, "inner")
+        assert len(logged) > 0.8 * STEPS / 10 and logged[-1]["loss"] < logged[0]["loss"] - 1
+        assert logged[-1]["lr"] < 0.05 * max(event["lr"] for event in logged)
+
+    def checkpoints():
+        return {file: file.stat().st_mtime for file in tmp_path.glob("*/outputs/run/*/checkpoint/*/*")}
+
+    before = checkpoints()
+    for site, run in enumerate(runs):
+        assert start(site).wait(120) == 0
+        assert (run.state(site)["state"], run.state(site)["step"]) == ("done", STEPS)
+        assert "inner" not in {event["event"] for event in run.incarnations(site)[-1]}
+        assert event_schema.problems(run.events(site)) == []
+    assert before and checkpoints() == before
