@@ -128,13 +128,14 @@ class Saving:
         self._count = 0
 
     def begin(self, save: Save) -> None:
-        """Prepare a save. Call before any rank writes to its folder."""
+        """Prepare a save. Call on all ranks, before any of them writes to its folder."""
         if self.durable == save.step:  # the step is saved again, with other state
             self.durable = None
         if self._ranks.rank == 0 and save.folder.exists():
             logger.warning("%s was interrupted and will be rewritten", save.folder)
             shutil.rmtree(save.folder, ignore_errors=True)
         threading.Thread(target=self._watch, args=(save,), daemon=True, name="save-watch").start()
+        self._ranks.tell(None)  # or rank 0 would take a faster rank's files for those of an interrupted save
 
     def finish(self, save: Save, written: "Future[Any]") -> None:
         """Wait for TorchTitan's writes, then commit the checkpoint. Call on all ranks, from any thread.

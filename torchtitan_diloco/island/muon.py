@@ -74,7 +74,6 @@ class Muon(torch.optim.Muon):
         gradients = [_local_gradient(parameter) for parameter in parameters]
         buffers = [local_part(self.state[parameter]["momentum_buffer"]) for parameter in parameters]
         torch._foreach_lerp_(buffers, gradients, 1 - momentum)
-        torch._foreach_mul_(weights, 1 - lr * group["weight_decay"])
         weights, gradients, buffers = (
             [view for pair in zip(parameters, shards, strict=True) for view in self.views(*pair)]
             for shards in (weights, gradients, buffers)
@@ -93,7 +92,10 @@ class Muon(torch.optim.Muon):
         for matrix, update in owners.map(orthogonalized, direction):
             weight = weights[matrix.tensor][matrix.index]
             rate = _adjust_lr(lr, group["adjust_lr_fn"], torch.Size(matrix.shape))
-            weight.add_(update.to(weight.device), alpha=-rate)
+            # Round once, as fused AdamW does: the decay alone is too small to change a bfloat16 weight.
+            wide = weight.to(torch.promote_types(weight.dtype, torch.float32))
+            wide.mul_(1 - lr * group["weight_decay"]).add_(update.to(weight.device), alpha=-rate)
+            weight.copy_(wide)
 
 
 def choose_products(optimizers: Iterable[torch.optim.Optimizer], emulate: bool) -> None:
