@@ -1,7 +1,9 @@
 """The checks of a loaded configuration. Each yields findings, or plain text for a warning, or raises UserError."""
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 
+from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.resolved import Resolved
@@ -19,6 +21,7 @@ from torchtitan_diloco.data.reading.checks import (
 )
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.model import ModelFacts
+from torchtitan_diloco.findings.warm_start import warm_start_findings
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
@@ -150,8 +153,11 @@ def callbacks(run: Subject) -> Iterator[str]:
         yield error.with_severity("warning") if may_differ else error
 
 
-def branch(run: Subject) -> Iterable[str]:
-    return initial_load_warnings(run.resolved.config)
+def branch(run: Subject) -> Iterator[str]:
+    yield from initial_load_warnings(run.resolved.config)
+    for view in run.views:
+        with suppress(UserError):  # other checks report an impossible shape or cooldown
+            yield from warm_start_findings(with_cooldown(view), run.model.shape())
 
 
 def estimates(run: Subject) -> Iterator[str]:

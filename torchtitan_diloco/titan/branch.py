@@ -55,6 +55,8 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
                 warnings += _inherit_amendments(checkpoints, point, method, setup, step)
         if DATALOADER not in checkpoints.exclude_from_loading:
             warnings += _seek(point, setup, keep=wanted(DATALOADER))
+    if checkpoints.changes_optimizer and isinstance(method, OuterLoop):
+        method.rewarm.start(setup.rollback_rewarm_steps)
     if checkpoints.began_with is not None:
         warnings = [f"{SETTING}: {warning}" for warning in warnings]
         for warning in warnings if setup.group.is_gateway else ():

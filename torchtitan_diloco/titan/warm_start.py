@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
-from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE
+from torchtitan.components.checkpointer import DATALOADER, MODEL, OPTIMIZER, TRAIN_STATE
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
@@ -27,6 +27,7 @@ from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.config.hf_config import require_same_architecture
 from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.titan.api import CheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
@@ -66,6 +67,8 @@ class WarmStart(CheckpointManager):
     """Its run's state, if it is a local folder other than Hugging Face weights."""
     warnings: tuple[str, ...] = ()
     """The states that it could not restore, and the changes to its model."""
+    changes_optimizer = False
+    """Whether it holds the state of another optimizer, which was left out."""
 
     @property
     def inherits_amendments(self) -> bool:
@@ -124,6 +127,12 @@ class WarmStart(CheckpointManager):
             )
         if "://" not in checkpoint_id and not Path(checkpoint_id, RECORD_FILE).exists():
             self._require_places(Path(checkpoint_id), state_dict)  # a record has been compared already
+        if OPTIMIZER in state_dict and self._is_of_other_optimizer(held):
+            del state_dict[OPTIMIZER]
+            self.changes_optimizer = True
+            self.warnings += (
+                "the checkpoint holds the state of another optimizer, so this run's starts fresh",
+            )
         loader = state_dict.pop(DATALOADER, None)
         try:
             super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
@@ -137,6 +146,11 @@ class WarmStart(CheckpointManager):
             return
         if why := go_on_reading(loader, checkpoint_id, held, self._ranks.group):
             self.warnings += (f"the data is read from its beginning, since {why}",)
+
+    def _is_of_other_optimizer(self, held: set[str]) -> bool:
+        """Compare a checkpoint's keys with this run's optimizer. Collective, since a pipeline stage may have no Muon."""
+        has_muon = any(isinstance(optimizer, Muon) for optimizer in self.states[OPTIMIZER].optimizers)
+        return any(self._ranks.collect(has_muon)) != any(key.endswith(".momentum_buffer") for key in held)
 
     def _require_places(self, folder: Path, state_dict: Mapping[str, torch.Tensor]) -> None:
         """Raise UserError on all ranks if the initial weights hold a tensor that no rank would load."""

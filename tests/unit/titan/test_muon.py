@@ -12,8 +12,11 @@ from torch.distributed.tensor.debug import CommDebugMode
 from torch.distributed.tensor.placement_types import _StridedShard
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from benchmarks.harness.events import events
 from tests.helpers import held_out_run, tiny
 from tests.helpers.forked_ranks import facts, run_cases
+from torchtitan_diloco import findings
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.muon import Muon, create_stage_groups
@@ -188,3 +191,48 @@ def test_all_ranks_create_the_group_of_each_stage(tmp_path: Path) -> None:
     """PyTorch 2.16 splits NCCL groups from the default one, which hangs unless all ranks take part."""
     run_cases(tmp_path, {"stages": {"size": 4, "call": f"{__name__}:step_with_matrices_in_one_stage"}})
     assert facts(tmp_path, "stages") == [[[2, 3]]] * 4
+
+
+def test_bfloat16_weights_decay_as_float32_weights_do():
+    def final_norm(dtype, decay):
+        torch.manual_seed(0)
+        weight = torch.nn.Parameter((0.02 * torch.randn(32, 32)).to(dtype))
+        optimizer = Muon([weight], lr=2e-3, weight_decay=decay)
+        for _ in range(50):
+            weight.grad = torch.randn(32, 32).to(dtype)
+            optimizer.step()
+        return float(weight.detach().float().norm())
+
+    assert final_norm(torch.bfloat16, 0.5) == pytest.approx(final_norm(torch.float32, 0.5), rel=0.005)
+    assert final_norm(torch.bfloat16, 0.5) < 0.96 * final_norm(torch.bfloat16, 0.0)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("before, after", [("AdamW", "Muon"), ("Muon", "AdamW"), ("Muon", "Muon")])
+def test_a_warm_start_announces_what_it_drops_and_starts_another_optimizer_fresh(tmp_path, before, after):
+    run = held_out_run.write_run(tmp_path / "run", layers=2, semi_sync='method = "diloco", sync_every = 4')
+    with tiny.single_rank():
+        held_out_run.train(run=str(run), overrides=[*MUON, f"--optimizer.name={before}"])
+    branch = [
+        *MUON,
+        f"--optimizer.name={after}",
+        "--job.name=branch",
+        f"--checkpoint.initial_load_path={run}/island-0/checkpoint/step-4",
+        "--checkpoint.initial_load_model_only=false",
+    ]
+
+    def said(*more):
+        return "\n".join(
+            one.line for one in findings.check(load_config(run / "config.toml", [*branch, *more]))
+        )
+
+    assert (f"{after} starts fresh" in said()) == (before != after)
+    assert ("the weights and the optimizer's state and the step" in said()) == (before == after)
+    assert "layers are loaded" not in said()
+    assert "warning: checkpoint.initial_load_path: only the first 1 of 2 layers" in said("--model.n_layers=1")
+    with tiny.single_rank():
+        held_out_run.train(run=str(run), overrides=branch)
+    (start,) = events(tmp_path / "branch/island-0", "branch")
+    assert ("starts fresh" in str(start["warnings"])) == (before != after)
+    assert held_out_run.validations(tmp_path / "branch")[7] < held_out_run.validations(run)[4]
+    assert "takes over" not in said()
