@@ -212,6 +212,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
             setup.feed.on_mixture = lambda weights: self.trace.event("mixture", weights=weights)
         if self.config.validator.enable:
             self.validator.connect(partial(self._global_model, setup), last_step, self.group, self.drain)
+            if isinstance(setup.feed, CorpusDataLoader):
+                self.validator.weights = setup.feed.mixture
 
     # ---- TorchTitan's hooks ----------------------------------------------------------------------------------------
 

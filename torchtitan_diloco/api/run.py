@@ -10,7 +10,7 @@ from torchtitan_diloco.api.calls import call
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import EventTail, curve
-from torchtitan_diloco.observe.scores import Score, combined, scores
+from torchtitan_diloco.observe.scores import Score, scores
 from torchtitan_diloco.observe.summary.stored import by_island
 
 
@@ -130,7 +130,7 @@ class Run:
         flags = self._flags(data=data, sequences=sequences, batch_size=batch_size, step=step, island=island)
         result, _ = call("evaluate", {"flags": flags})
         sources = {name: Score(*score) for name, score in result["sources"].items()}
-        total = combined(sources.values())
+        total = Score(*result["total"])
         return Evaluation(
             loss=total.loss,
             perplexity=scores(total.loss)["perplexity"] or inf,

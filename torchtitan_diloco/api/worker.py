@@ -27,8 +27,8 @@ def evaluate(flags: list[str]) -> dict[str, Any]:
     from torchtitan_diloco.cli.eval import PARSER, measure
 
     options, _ = PARSER.parse(flags)
-    checkpoint, sources = measure(options)
-    return {"step": checkpoint.step, "sources": sources}
+    checkpoint, total, sources = measure(options)
+    return {"step": checkpoint.step, "total": total, "sources": sources}
 
 
 def export(flags: list[str]) -> None:

@@ -14,7 +14,7 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.validation.held_out import overlap_warnings
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.scores import Score, combined, describe, scores, source_fields, with_perplexity
+from torchtitan_diloco.observe.scores import Score, describe, scores, source_fields, with_perplexity
 
 if TYPE_CHECKING:
     from torchtitan_diloco.export.checkpoints import Checkpoint
@@ -53,8 +53,8 @@ class Eval:
 PARSER = Parser[Eval]("eval", Eval)
 
 
-def measure(options: Eval) -> tuple["Checkpoint", dict[str, Score]]:
-    """Select a checkpoint, and return it with its score on each source. Raises UserError."""
+def measure(options: Eval) -> tuple["Checkpoint", Score, dict[str, Score]]:
+    """Select a checkpoint, and return it with its score on the mixture and on each source. Raises UserError."""
     for flag, count in (("--sequences", options.sequences), ("--batch-size", options.batch_size)):
         if count is not None and count < 1:
             raise UserError(f"{flag}: must be at least 1, not {count}")
@@ -74,16 +74,15 @@ def measure(options: Eval) -> tuple["Checkpoint", dict[str, Score]]:
         )
     for warning in overlap_warnings(config, data.corpus, data.setting) if data.corpus else ():
         print(f"warning: {warning}", file=sys.stderr)
-    from torchtitan_diloco.export.evaluate import evaluate_sources
+    from torchtitan_diloco.export.evaluate import evaluate_mixture
 
-    return chosen, evaluate_sources(chosen, config, data, options.batch_size, options.sequences)
+    return chosen, *evaluate_mixture(chosen, config, data, options.batch_size, options.sequences)
 
 
 def main(argv: list[str]) -> int:
     """Returns 0. Raises UserError."""
     options, _ = PARSER.parse(argv)
-    chosen, sources = measure(options)
-    loss, tokens = combined(sources.values())
+    chosen, (loss, tokens), sources = measure(options)
     if options.json:
         where = {"island": chosen.island, "step": chosen.step, "checkpoint": str(chosen.folder)}
         print(json.dumps({**scores(loss), "tokens": tokens, **source_fields(sources), **where}))

@@ -2,7 +2,8 @@
 
 import math
 import os
-from collections import Counter
+from collections import Counter, defaultdict
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -11,13 +12,13 @@ import tyro
 from rich.console import Group
 
 from torchtitan_diloco.cli.arguments import Parser, shown, shown_as_output
-from torchtitan_diloco.cli.sources import SourceOptions
+from torchtitan_diloco.cli.sources import SourceOptions, run_folders
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import NotARun
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.page import render
-from torchtitan_diloco.observe.views.tables import printable
+from torchtitan_diloco.observe.views.tables import Column, Table, printable
 from torchtitan_diloco.observe.views.terminal import brief_grid, warning_lines, wide_console
 
 POINTS = 4096
@@ -27,6 +28,17 @@ BRIEF = (
     "method",
 )  # fmt: skip
 """The columns for the terminal, the most important first. The files have all of them."""
+COMPARED = (
+    "model.",
+    "data.",
+    "training.",
+    "optimizer.",
+    "lr_scheduler.",
+    "loss.",
+    "semi_sync.",
+    "debug.seed",
+)
+"""The settings that shape a model. Reports are passed around, so they leave out addresses and commands."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -73,7 +85,8 @@ def main(argv: list[str]) -> int:
         if names[run.name] > 1:
             run.name = printable(source)
     comparison = Comparison(list(runs.values()), options.target_loss)
-    write("--output", options.output, render(comparison.page()))
+    settings = differing_settings(runs)
+    write("--output", options.output, render(comparison.page([settings] if settings.rows else [])))
     if options.csv:
         for suffix, text in comparison.csv_files().items():
             write("--csv", options.csv.with_stem(options.csv.stem + suffix), text)
@@ -88,6 +101,26 @@ def main(argv: list[str]) -> int:
         )
     )
     return 0
+
+
+def differing_settings(runs: dict[str, Run]) -> Table:
+    """Return the settings that differ between the runs whose folders have a config.toml, with a column for each run."""
+    from torchtitan_diloco.config import dump
+    from torchtitan_diloco.config.load import load_config
+    from torchtitan_diloco.config.schema.fields import items
+
+    values: dict[str, dict[str, str]] = defaultdict(dict)
+    columns = [Column("", "setting")]
+    for source, run in runs.items():
+        with suppress(UserError):
+            config = load_config(run_folders(Path(source))[0] / "config.toml", needs_plugins=False).config
+            columns.append(Column(source, run.name))
+            for key, value in items(config):
+                if key.startswith(COMPARED):
+                    values[key][source] = printable(dump.shown(value))
+    blank = dict.fromkeys(runs)
+    rows = [blank | row | {"": key} for key, row in values.items() if len(set(row.values())) > 1]
+    return Table("Settings that differ", columns, rows)
 
 
 def read_runs(options: Report) -> dict[str, Run]:

@@ -8,17 +8,19 @@ from typing import Any
 
 import torch.distributed.checkpoint as dcp
 
+from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
 from torchtitan_diloco.checkpoint.model_record import trained_with_bos
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
-from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
 from torchtitan_diloco.data.reading.run_sources import CORPORA, recorded_placement
 from torchtitan_diloco.data.reading.samples import reopen
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.export.trained import TrainedModel
-from torchtitan_diloco.observe.scores import Score, combined
+from torchtitan_diloco.observe.scores import Score, mixture_score
+from torchtitan_diloco.outer.amendments import WEIGHTS
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.scoring import Scorer
@@ -36,13 +38,20 @@ def evaluate(
     Raises:
         UserError: The checkpoint or the data is damaged, or does not match ``config``.
     """
-    return combined(evaluate_sources(checkpoint, config, data, batch_size, limit).values())
+    return evaluate_mixture(checkpoint, config, data, batch_size, limit)[0]
 
 
 def evaluate_sources(
     checkpoint: Checkpoint, config: RunConfig, data: HeldOutSet, batch_size: int, limit: int | None = None
 ) -> dict[str, Score]:
     """Like `evaluate`, for each source in the sample."""
+    return evaluate_mixture(checkpoint, config, data, batch_size, limit)[1]
+
+
+def evaluate_mixture(
+    checkpoint: Checkpoint, config: RunConfig, data: HeldOutSet, batch_size: int, limit: int | None = None
+) -> tuple[Score, dict[str, Score]]:
+    """Return the results of `evaluate` and `evaluate_sources`."""
     cpu.install()
     trained = TrainedModel.of(checkpoint, config)
     for note in trained.notes(config):
@@ -64,7 +73,19 @@ def evaluate_sources(
             _require_held_out(checkpoint, data, tokenizer, config.training.seq_len, settings)
         scorer = Scorer(config, model.global_parameters(checkpoint))
     sample = data.sample(parts, limit)
-    return {name: Score(*scorer.loss(batches([part], batch_size))) for name, part in sample.items()}
+    sources = {name: Score(*scorer.loss(batches([part], batch_size))) for name, part in sample.items()}
+    return mixture_score(sources, _weights(checkpoint, data, tokenizer, config.training.seq_len)), sources
+
+
+def _weights(checkpoint: Checkpoint, data: HeldOutSet, tokenizer: Path, seq_len: int) -> dict[str, float]:
+    """Return the weight of each source by name, after the amendments in the checkpoint."""
+    point = BranchPoint(Stored(checkpoint.folder, {}, checkpoint.outer))
+    _, amended = point.amended().get(WEIGHTS, ({}, {}))
+    weights = {}
+    for name, source in zip(source_names([one.path for one in data.sources]), data.sources, strict=True):
+        training, _ = split(reopen(source, tokenizer, seq_len, data.known), data.share, data.placement)
+        weights[name] = amended.get(training.digest[:NAME_LENGTH], source.weight)
+    return weights
 
 
 def _require_held_out(

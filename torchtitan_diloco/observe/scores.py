@@ -3,6 +3,7 @@
 import math
 import sys
 from collections.abc import Collection, Mapping
+from statistics import fmean
 from typing import Any, NamedTuple
 
 
@@ -17,6 +18,19 @@ def combined(parts: Collection[Score]) -> Score:
     """Return the mean over all tokens of ``parts``."""
     tokens = sum(part.tokens for part in parts)
     return Score(sum(part.loss * part.tokens for part in parts) / tokens, tokens)
+
+
+def mixture_loss(losses: Mapping[str, float], weights: Mapping[str, float]) -> float | None:
+    """Return the mean of the sources' losses by their weights in training; None if none of them has a weight."""
+    used = {name: weights[name] for name in losses if weights.get(name)}
+    return fmean([losses[name] for name in used], list(used.values())) if used else None
+
+
+def mixture_score(sources: Mapping[str, Score], weights: Mapping[str, float]) -> Score:
+    """Return the held-out loss of a mixture, and all scored tokens. A separate corpus has no weights."""
+    plain = combined(sources.values())
+    loss = mixture_loss({name: score.loss for name, score in sources.items()}, weights)
+    return plain if loss is None else Score(loss, plain.tokens)
 
 
 def source_fields(sources: Mapping[str, Score]) -> dict[str, Any]:

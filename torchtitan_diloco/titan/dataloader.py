@@ -120,7 +120,8 @@ class CorpusDataLoader(BaseDataLoader):
         """Whether the position was restored from a saved state."""
         self.on_mixture: Callable[[dict[str, float]], None] = lambda weights: None
         """Receives the weights of several sources, by their names in validations, before the first batch that uses them."""
-        self._unreported: Mapping[str, float] | None = {}  # amended weights
+        self._amended: Mapping[str, float] = {}
+        self._is_reported = False
 
     # ---- trainer interface -----------------------------------------------------------------------------------------
 
@@ -140,21 +141,27 @@ class CorpusDataLoader(BaseDataLoader):
         """Use these mixture weights from the next batch on. Omitted sources use their configured weight."""
         self.walk.weigh(weights)
         self.leases.weigh(weights)
-        self._unreported = weights
+        self._amended = weights
+        self._is_reported = False
+
+    def mixture(self) -> dict[str, float]:
+        """Return the current weight of each source, by its name in validations."""
+        names = source_names([source.path for source in self._config.sources])
+        weights = [self._amended.get(source.name, source.weight) for source in self.sources]
+        return dict(zip(names, weights, strict=True))
 
     def _report_mixture(self) -> None:
-        if self._unreported is not None and len(self.sources) > 1:
-            names = source_names([source.path for source in self._config.sources])
-            weights = [self._unreported.get(source.name, source.weight) for source in self.sources]
-            self.on_mixture(dict(zip(names, weights, strict=True)))
-            for table, weight in zip(self._config.sources, weights, strict=True):
+        if not self._is_reported and len(self.sources) > 1:
+            weights = self.mixture()
+            self.on_mixture(weights)
+            for table, weight in zip(self._config.sources, weights.values(), strict=True):
                 if weight and not table.weight and not self._first:
                     logger.warning(
                         "%s has weight = 0 in the file, but is read: an amendment gives it %g",
                         table.path,
                         weight,
                     )
-        self._unreported = None
+        self._is_reported = True
 
     def describe(self) -> dict[str, Any]:
         """Return the metadata that the ledger needs to map positions to samples."""

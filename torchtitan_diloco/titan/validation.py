@@ -15,7 +15,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag, outlast_signals
 from torchtitan_diloco.observe.logs import without_message
-from torchtitan_diloco.observe.scores import Score, combined
+from torchtitan_diloco.observe.scores import Score, mixture_score
 from torchtitan_diloco.titan.api import DATA_PARALLEL, Validator
 from torchtitan_diloco.titan.even_batches import Batch, even_batches, pad_rows, stack_rows
 from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
@@ -35,6 +35,7 @@ class IslandValidator(Validator):
     Attributes:
         stops: Whether to interrupt; all ranks call it before every batch.
         global_model: Opens the context in which the model holds the parameters to evaluate.
+        weights: Returns the current weight of each training source, by name.
         last_step: The island's final step, which is always validated.
         previous_step: The step before the current one, from which the island may have jumped; None before it joins.
     """
@@ -56,6 +57,7 @@ class IslandValidator(Validator):
         self.loss_fn = next_token_loss(arguments["loss_fn"])
         self.stops: Callable[[], bool] = lambda: False
         self.global_model: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.weights: Callable[[], dict[str, float]] = dict
         self.last_step: int | None = None
         self.previous_step: int | None = None
         self._tokens = self._checksum = 0
@@ -177,4 +179,6 @@ class IslandValidator(Validator):
                 super().validate(model_parts, step)
             tokens = self._sample()["tokens"]
             sources[name], before = Score(losses[0], tokens - before), tokens
-        self.metrics_processor.log_validation(combined(sources.values()).loss, step, sources=sources)
+        self.metrics_processor.log_validation(
+            mixture_score(sources, self.weights()).loss, step, sources=sources
+        )

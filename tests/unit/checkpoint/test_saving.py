@@ -7,6 +7,7 @@ import signal
 import threading
 from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -310,3 +311,16 @@ def test_pruning_keeps_the_last_from_which_one_can_resume(tmp_path: Path) -> Non
     for step in (20, 30, 40):
         save(step, states=("model",))
     assert [one.path.name for one in checkpoints(tmp_path)] == ["step-40", "step-30", "step-10"]
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_all_ranks_wait_until_rank_0_has_removed_an_interrupted_save(tmp_path: Path, rank: int) -> None:
+    save = Save(
+        step=1, target=tmp_path / "step-1", state=({}, {}), states=(), readers=1, asked={}, last=False
+    )
+    save.folder.mkdir()
+    at_broadcast = []
+    ranks = SimpleNamespace(rank=rank, tell=lambda _: at_broadcast.append(save.folder.exists()))
+    Saving(ranks, OuterParts(), keep=1, slow_s=60, delete=print, event=print).begin(save)
+    save.over.set()
+    assert at_broadcast == [rank != 0]

@@ -98,12 +98,13 @@ def test_validating_on_training_data_gets_a_warning(tmp_path, monkeypatch) -> No
     assert not warns(sources, "data.held_out = 0.1")
 
 
-@pytest.mark.parametrize("limit", [1, 10, 100, 1000])
-def test_the_sources_of_a_sample_together_are_the_partial_pass(limit: int) -> None:
-    parts = Numbers(range(50)), Numbers(range(50, 100))
+@pytest.mark.parametrize("limit, sizes", [(1, [1, 1]), (6, [3, 3]), (20, [16, 4]), (9999, [5000, 4])])
+def test_every_source_has_an_equal_part_of_a_sample_if_it_can(limit: int, sizes: list[int]) -> None:
+    parts = Numbers(range(5000)), Numbers(range(5000, 5004))
     sample = HeldOutSet(sources=[DataSource(path="x/a"), DataSource(path="b.bin")]).sample(parts, limit)
-    assert sorted(read(*sample.values())) == sorted(read(*parts, limit=limit))
-    assert all(len(part) and (max(read(part)) < 50) == (name == "a") for name, part in sample.items())
+    assert list(sample) == ["a", "b"]
+    for chosen, part, size in zip(sample.values(), parts, sizes, strict=True):
+        assert sorted(read(chosen)) == sorted(read(part, limit=size))
 
 
 def test_sources_have_distinct_names() -> None:

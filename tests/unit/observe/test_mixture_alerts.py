@@ -1,9 +1,12 @@
-"""After a change of the mixture, alerts compare losses under the same weights."""
+"""A mixture's losses are judged by its current weights, and overfitting is not divergence."""
 
 import pytest
 
 from harness.event_logs import EventLog
+from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.comparison import Comparison
+from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.loss_checks import diverged_held_out, diverged_training, rising_held_out
 
 
@@ -46,3 +49,49 @@ def test_the_training_loss_may_rise_when_an_easy_source_is_dropped(tmp_path, wei
             log.event("inner", 1.0, loss=loss, tokens=10, seconds=1.0)
     log.write(tmp_path)
     assert bool(diverged_training(read_folders(tmp_path).islands[0].summary)) == is_raised
+
+
+def test_forgetting_a_lightly_replayed_source_is_visible_but_no_alert(tmp_path):
+    log = EventLog().start().join().event("mixture", weights={"web": 9, "junk": 1})
+    validated(validated(log, 3.0, 0.1), 2.0, 6.0).event("end").write(tmp_path / "a")
+    assert not alerts(tmp_path / "a")
+    mixed().write(tmp_path / "b")
+    report = Comparison([read_folders(tmp_path / name) for name in "ab"])
+    assert report.decision().rows[0]["held_out_loss"] == pytest.approx(2.4)
+    assert [row["held_out_loss"] for row in report.sources().rows[:2]] == [2.0, 6.0]
+    assert any("weigh their sources differently" in warning for warning in report.warnings())
+
+
+@pytest.mark.parametrize(
+    "training, held_out, verdict",
+    [
+        (0.5, 7.0, "overfits"),
+        (7.0, 7.0, "diverged"),
+        (4.5, 7.0, "diverged"),
+        (0.5, 80.0, "diverged"),
+        (0.5, None, "diverged"),
+    ],
+)
+def test_a_rise_is_overfitting_only_if_the_training_loss_explains_it(tmp_path, training, held_out, verdict):
+    log = EventLog().start().join().train(20, loss=5.0).event("validation", loss=5.0)
+    log.train(20, loss=training).event("validation", loss=held_out).event("end").write(tmp_path)
+    assert [word for word in ("overfits", "diverged") if word in alerts(tmp_path)] == [verdict]
+
+
+def test_a_wait_in_the_queue_takes_no_room_in_the_loss_charts(tmp_path):
+    charts = []
+    for wait_s in (10, 100_000):
+        log = mixed().event("drain").start(wait_s).join(10)
+        validated(log, 2.0, 0.1).write(tmp_path / str(wait_s))
+        charts.append(list(RunCharts(read_folders(tmp_path / str(wait_s))).curves())[:2])
+    assert charts[0] == charts[1]
+
+
+def test_a_report_lists_the_settings_that_differ(tmp_path):
+    for name, lr in (("a", 0.0123), ("b", 0.0456)):
+        mixed().write(tmp_path / name)
+        (tmp_path / name / "config.toml").write_text(f"optimizer.lr = {lr}\ntraining.steps = 700")
+    page = tmp_path / "report.html"
+    assert dispatch(["report", str(tmp_path / "a"), str(tmp_path / "b"), "-o", str(page)]) == 0
+    assert all(text in page.read_text() for text in ("optimizer.lr", "0.0123", "0.0456"))
+    assert "training.steps" not in page.read_text()

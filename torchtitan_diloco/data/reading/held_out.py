@@ -171,7 +171,8 @@ class HeldOutSet:
     def sample(self, parts: Sequence[Samples], limit: int | None = None) -> dict[str, Samples]:
         """Select the sequences that `batches` reads from the opened ``parts``, and group them by source name.
 
-        ``limit`` defaults to ``sequences``. Sources without a selected sequence are omitted.
+        ``limit`` defaults to ``sequences``. The sources share it equally, as far as they have sequences, and each gets at
+        least one. The sample ignores the weights, so that it stays the same when they are amended.
         """
         named = list(
             zip(
@@ -183,11 +184,17 @@ class HeldOutSet:
         limit = limit or self.sequences
         if not limit or limit >= sum(map(len, parts)):
             return {name: part for name, part in named if len(part)}
-        # Islands may list the same sources in different orders.
-        ordered = sorted(named, key=lambda pair: pair[1].digest) if self.sequences else named
-        part, ids = _locate([samples for _, samples in ordered], np.arange(limit))
-        chosen = {name: ids[part == index] for index, (name, _) in enumerate(ordered)}
-        return {name: SampleSubset(samples, chosen[name]) for name, samples in named if len(chosen[name])}
+        # A small source leaves the rest of its share to the larger ones. Islands may list sources in different orders.
+        ordered = sorted(named, key=lambda pair: (len(pair[1]), pair[1].digest))
+        counts = {}
+        for index, (name, part) in enumerate(ordered):
+            counts[name] = min(len(part), max(1, limit // (len(ordered) - index)))
+            limit -= counts[name]
+        return {
+            name: SampleSubset(part, _locate([part], np.arange(counts[name]))[1])
+            for name, part in named
+            if len(part)
+        }
 
 
 def source_names(paths: Sequence[str]) -> list[str]:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.observe.events import NOT_JOINED
 from torchtitan_diloco.observe.reading import describe_wait
+from torchtitan_diloco.observe.scores import mixture_loss
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.delay import DelayMeter
 from torchtitan_diloco.observe.summary.model import (
@@ -211,49 +212,37 @@ class SummaryBuilder:
         summary, totals = self.summary, self.summary.totals
         tokens = totals.tokens + summary.step_tokens * max(0, event.step - totals.step)
         slot = summary.merges[-1].slot if summary.merges else None
-        sample = Sample(t, event.step, event.loss, tokens, totals.bytes_sent, slot)
+        summary.held_out_sources = {name: score.loss for name, score in event.sources.items()}
+        # Up to 0.6.0, the event's own loss weighed the sources by their sizes.
+        loss = self._mixed_loss() or event.loss
+        sample = Sample(t, event.step, loss, tokens, totals.bytes_sent, slot)
         summary.held_out.add(sample, self._points)
         summary.latest_held_out = [*summary.latest_held_out, sample][-LATEST:]
         data = (event.tokens, event.checksum) if event.tokens else None
         if summary.validated_on not in (None, data):
             summary.validated_since = event.step
         summary.validated_on = data
-        summary.held_out_sources = {name: score.loss for name, score in event.sources.items()}
-        self._weigh_validation(event.step)
+        summary.mixed_losses.pop(event.step, None)
 
     def _mix(self, event: records.Mixture) -> None:
         """Begin a new comparison of losses if the shares change, from the latest validation under the new shares."""
         summary = self.summary
         total = sum(event.weights.values()) or 1.0
         shares = {name: round(weight / total, 9) for name, weight in event.weights.items()}
-        is_unchanged = shares == summary.mixture if summary.mixture else all(shares.values())
+        is_unchanged = summary.mixture in ({}, shares)
         summary.mixture = shares
         if is_unchanged:
             return
         summary.mixed_since = max(1, event.step)
-        summary.mixed_losses = {}
-        for latest in summary.latest_held_out[-1:]:
-            self._weigh_validation(latest.step)
+        loss = self._mixed_loss()
+        summary.mixed_losses = {latest.step: loss for latest in summary.latest_held_out[-1:] if loss}
         summary.validated_since = min(summary.mixed_losses, default=summary.mixed_since)
 
-    def _weigh_validation(self, step: int) -> None:
-        summary = self.summary
-        if not summary.mixed_since:
-            return
-        kept = {one.step for one in (*summary.held_out.all(), *summary.latest_held_out) if one.step < step}
-        summary.mixed_losses = {at: loss for at, loss in summary.mixed_losses.items() if at in kept}
-        if (loss := self._mixed_loss()) is not None:
-            summary.mixed_losses[step] = loss
-
     def _mixed_loss(self) -> float | None:
-        summary = self.summary
-        total = weighted = 0.0
-        for name, loss in summary.held_out_sources.items():
-            if loss is None:
-                return None
-            total += summary.mixture.get(name, 0.0)
-            weighted += summary.mixture.get(name, 0.0) * loss
-        return weighted / total if total else None
+        """Return the latest validation's loss under the current shares; None without finite losses by source."""
+        losses = self.summary.held_out_sources
+        finite = {name: loss for name, loss in losses.items() if loss is not None}
+        return mixture_loss(finite, self.summary.mixture) if finite == losses else None
 
     def _checkpoint(self, event: records.Checkpoint, t: float) -> None:
         self.summary.checkpoint_t, self.summary.checkpoint_step = t, event.step

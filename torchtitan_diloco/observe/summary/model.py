@@ -119,8 +119,8 @@ class Summary(Struct):
         guard_state: "waiting" or "probation" while the guard withholds the island's progress, and else "healthy".
         validated_since: The first step that was validated on the current data.
         mixture: Each source's share in training, if there are several.
-        mixed_since: The first step with these shares; 0 if they have never changed and none is 0.
-        mixed_losses: From then on, step of a kept validation -> the mean of its sources' losses by these shares.
+        mixed_since: The first step with these shares; 0 if they have never changed.
+        mixed_losses: Step of the last validation before that change -> its loss under the new shares.
         earlier_accounts: The token counts of one and two ``LOSS_WINDOW`` ago.
         delta_norms: The norm of the island's own delta, over the latest slot of each fragment.
         outliers: The same at each of its outliers.
@@ -235,6 +235,10 @@ class Summary(Struct):
     def curve(self) -> list[Totals]:
         """Return the counters over time, from zero to their current values."""
         return [Totals(starts=1), *self.history.all(), self.totals]
+
+    def held_out_shares(self) -> tuple[float, ...]:
+        """Return the shares that weigh the held-out loss, in the order of the sources' names."""
+        return tuple(self.mixture.get(name, 0.0) for name in sorted(self.held_out_sources))
 
     def is_validated(self) -> bool:
         """Whether the island has validated since its latest step."""

@@ -39,7 +39,7 @@ DECISION = (
     Column("bytes_sent", "sent", size),
     Column("bytes_received", "received", size),
     Column("stall_share", "stall", percent),
-    Column("faults", "faults", count),
+    Column("faults", "faults or stops", count),
     Column("recovery_s", "recovery per fault", duration),
 )
 FAULTS = (
@@ -92,6 +92,14 @@ class Comparison:
                 found.append("the final held-out loss is not finite")
             yield from (f"{one.run.name}: {warning}" for warning in found)
         yield from self._different_samples()
+        mixtures = {
+            frozenset(s.held_out_shares() for s in one.summaries.values()) - {()} for one in self._runs
+        }
+        if len(mixtures - {frozenset()}) > 1:
+            yield (
+                "the runs weigh their sources differently, so their held-out losses are not comparable; compare the "
+                "losses by source, or validate on one corpus in validation.dataset_path"
+            )
 
     def _different_samples(self) -> Iterator[str]:
         runs: dict[tuple[int, int], list[str]] = {}
@@ -107,10 +115,16 @@ class Comparison:
                 "and validation.sequences, or compare them with `torchtitan-diloco eval --data`"
             )
 
-    def page(self) -> Json:
+    def page(self, more: Sequence[Table] = ()) -> Json:
         timelines = [RunCharts(one.run).timeline(f"Timeline: {one.run.name}") for one in self._runs]
         sources = [table(found)] if (found := self.sources()).rows else []
-        panels = [table(self.decision()), *sources, *self._charts("held-out"), *self._charts("training")]
+        panels = [
+            table(self.decision()),
+            *map(table, more),
+            *sources,
+            *self._charts("held-out"),
+            *self._charts("training"),
+        ]
         names = ", ".join(one.run.name for one in self._runs)
         return content(
             "Run report", names, list(self.warnings()), [*panels, *timelines, table(self.faults())]

@@ -4,6 +4,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 
+import numpy as np
+
 from torchtitan_diloco.observe.summary.clocks import hub_zero, start_times
 from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Summary, Totals
 from torchtitan_diloco.observe.summary.series import Series
@@ -156,9 +158,12 @@ class RunCharts:
         return [(x, -0.5, text), (x, len(self._names) - 0.5, text)]
 
     def curves(self) -> Iterator[Json]:
-        yield self._chart("Training loss", axis("loss"), self._lines(_training_loss))
-        held_out = self._lines(lambda summary: _samples(summary, summary.held_out))
-        yield self._chart("Held-out loss", axis("loss"), held_out, "No data yet. Needs validation.enable.")
+        yield self._loss_chart("Training loss", _training_loss, "No data yet.")
+        yield self._loss_chart(
+            "Held-out loss",
+            lambda summary: _samples(summary, summary.held_out),
+            "No data yet. Needs validation.enable.",
+        )
         norms = self._lines(lambda summary: _samples(summary, summary.delta_norms))
         outliers = self._lines(lambda summary: ((one.t, one.value) for one in summary.outliers.all()))
         for trace in outliers:
@@ -218,6 +223,23 @@ class RunCharts:
             | {"legendgroup": str(i), "showlegend": dash == "solid"}
             for i, summary in self._summaries.items()
         ]
+
+    def _loss_chart(self, title: str, points: Callable[[Summary], Points], empty: str) -> Json:
+        """Plot losses against the tokens of all islands, so that a wait in a queue takes no room."""
+        counts = [
+            np.array([(self._starts[i] + totals.t, totals.tokens) for totals in summary.curve()]).T
+            for i, summary in self._summaries.items()
+        ]
+        lines = []
+        for i, summary in self._summaries.items():
+            own = list(points(summary))
+            times = np.array([self._starts[i] + t for t, _ in own])
+            tokens = np.sum([np.interp(times, *count) for count in counts], axis=0).round().tolist()
+            pairs = zip(tokens, [loss for _, loss in own], strict=True)
+            lines.append(line(self._names[i], i, pairs) | {"legendgroup": str(i), "showlegend": True})
+        return chart(
+            title, lines, empty, xaxis=axis("tokens of all islands", rangemode="tozero"), yaxis=axis("loss")
+        )
 
     def _chart(self, title: str, y: Json, lines: list[Json], empty: str = "No data yet.") -> Json:
         return chart(title, lines, empty, xaxis=self._time_axis, yaxis=y)

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 from itertools import pairwise, takewhile
-from statistics import median
+from statistics import fmean, median
 
 from msgspec.structs import replace
 
@@ -23,6 +23,10 @@ FINAL_NATS = 0.5
 """A finished model has diverged if its held-out loss is this far above its best."""
 LEARNED_NATS = 1.0
 """After an explosion, a finished model must be this far below its untrained loss. A dead one ends at ln(vocabulary)."""
+OVERFIT_LEVEL = 0.8
+"""The training loss of a model that overfits is below this multiple of its best held-out loss."""
+OVERFIT_FALL = 0.25
+"""Since that best loss, the training loss has also fallen by this share of the held-out loss's rise."""
 
 
 def diverged_training(summary: Summary) -> str:
@@ -51,7 +55,7 @@ def diverged_held_out(reports: Sequence[IslandReport]) -> str:
             "the training has diverged: the guard has rejected the islands' progress, and nothing was merged"
         )
     samples = _held_out(reports)
-    if not samples:
+    if not samples or _overfits(reports, samples):
         return ""
     values = [_value(one.value) for one in samples]
     last, best = samples[-1], min(values)
@@ -63,7 +67,7 @@ def diverged_held_out(reports: Sequence[IslandReport]) -> str:
     since_healthy = takewhile(lambda value: value > best + DIVERGED_NATS, reversed(values))
     has_risen = has_ended and values[-1] > best + FINAL_NATS
     if last.value is None or has_risen or any(value > limit for value in since_healthy):
-        return _diverged(_name(reports), last.value, last.step, best)
+        return _diverged("held-out", last.value, last.step, best)
     if (
         has_ended
         and untrained
@@ -92,9 +96,10 @@ def rising_held_out(reports: Sequence[IslandReport]) -> str:
 
     if not (exceeds(values[-1], *JUMP) or exceeds(min(values[-LATEST:]), *DRIFT)):
         return ""
+    cause = "; the training loss has fallen, so the model overfits: shorten the run or add data"
     return (
-        f"the {_name(reports)} loss has risen from {best:.3f} at step {samples[at].step:,} to "
-        f"{values[-1]:.3f} at step {samples[-1].step:,}"
+        f"the held-out loss has risen from {best:.3f} at step {samples[at].step:,} to "
+        f"{values[-1]:.3f} at step {samples[-1].step:,}{cause * _overfits(reports, samples)}"
     )
 
 
@@ -108,9 +113,9 @@ def _value(loss: float | None) -> float:
     return math.inf if loss is None else loss
 
 
-def _levels(summary: Summary, since: int = 0) -> list[float]:
+def _levels(summary: Summary, since: int = 0, until: float = math.inf) -> list[float]:
     """Return the mean training loss of consecutive stretches of at least ``LEVEL`` logged steps."""
-    points = [point for point in summary.curve() if point.step >= since - 1]
+    points = [point for point in summary.curve() if since - 1 <= point.step <= until]
     edges = points[:1]
     for point in points[1:]:
         if point.losses - edges[-1].losses >= LEVEL:
@@ -144,13 +149,17 @@ def _held_out(reports: Sequence[IslandReport]) -> list[Sample]:
 
 def _basis(summary: Summary) -> object:
     """Return what two islands must share for their held-out losses to be comparable. Their sources' names may differ."""
-    return summary.validated_on, sorted(summary.mixture.values()) if summary.mixed_since else None
+    return summary.validated_on, sorted(summary.held_out_shares())
 
 
-def _name(reports: Sequence[IslandReport]) -> str:
-    return (
-        "current mixture's held-out" if any(report.summary.mixed_losses for report in reports) else "held-out"
-    )
+def _overfits(reports: Sequence[IslandReport], samples: Sequence[Sample]) -> bool:
+    """Return whether the training loss has fallen while the held-out loss rose. In a divergence, both rise."""
+    best = min(samples, key=lambda one: _value(one.value))
+    rise = _value(samples[-1].value) - _value(best.value)
+    summary = min(reports, key=lambda report: (not report.summary.latest_losses, report.quiet_s)).summary
+    now = fmean(map(_value, summary.latest_losses or [None]))
+    then = [summary.first_loss or 0.0, *_levels(summary, until=best.step)][-1]
+    return now < OVERFIT_LEVEL * _value(best.value) and then - now > OVERFIT_FALL * rise
 
 
 def _noise(values: Sequence[float]) -> float:
