@@ -12,7 +12,7 @@ from torch.distributed.tensor.debug import CommDebugMode
 from torch.distributed.tensor.placement_types import _StridedShard
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from benchmarks.harness.events import events
+from harness.events import events
 from tests.helpers import held_out_run, tiny
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco import findings
