@@ -36,7 +36,7 @@ def test_a_users_file_wins_over_a_projects_and_that_over_the_shipped_one(write, 
     assert str(profile.origins["gpus_per_node"]).startswith("torchtitan_diloco/sites/leonardo.toml:")
     assert str(profile.origins["gpus_per_node"]).endswith(", documented 2026-08")
     assert str(profile.origins["ssh_port"]) == "default"
-    assert profile.sure("qos") and not profile.sure("env")
+    assert profile.sure("qos") and not profile.sure("binds")
 
 
 def test_a_new_site_is_one_file(write, tmp_path: Path) -> None:

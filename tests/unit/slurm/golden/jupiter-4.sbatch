@@ -34,7 +34,6 @@ binds=(/p /e)
 caches="/tmp/diloco-$SLURM_JOB_ID"
 export NCCL_SOCKET_IFNAME=ib0
 export GLOO_SOCKET_IFNAME=ib0
-export NCCL_SOCKET_FAMILY=AF_INET
 export HF_HUB_OFFLINE=1
 export HF_DATASETS_OFFLINE=1
 export TRANSFORMERS_OFFLINE=1

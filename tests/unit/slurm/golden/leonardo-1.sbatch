@@ -33,7 +33,6 @@ python=/env/bin/python
 container=()
 srun=()
 caches="/tmp/diloco-$SLURM_JOB_ID"
-export NCCL_IB_TIMEOUT=22
 export HF_HUB_OFFLINE=1
 export HF_DATASETS_OFFLINE=1
 export TRANSFORMERS_OFFLINE=1

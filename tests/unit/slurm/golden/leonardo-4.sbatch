@@ -34,7 +34,6 @@ container=(RUNTIME) # replaced below by the command that enters the image
 srun=()
 binds=(/leonardo /leonardo_work /leonardo_scratch)
 caches="/tmp/diloco-$SLURM_JOB_ID"
-export NCCL_IB_TIMEOUT=22
 export HF_HUB_OFFLINE=1
 export HF_DATASETS_OFFLINE=1
 export TRANSFORMERS_OFFLINE=1

@@ -28,6 +28,9 @@ keep_caches=yes
 # Open the log here: if Slurm could not open it, every job in the chain would fail in turn.
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
+type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells
+module use /appl/local/laifs/modules
+module load lumi-aif-singularity-bindings
 python=python
 container=(RUNTIME) # replaced below by the command that enters the image
 srun=()
@@ -35,7 +38,7 @@ binds=(/pfs /scratch /projappl /project /flash)
 caches="/tmp/diloco-$SLURM_JOB_ID"
 export NCCL_SOCKET_IFNAME=hsn0,hsn1,hsn2,hsn3
 export GLOO_SOCKET_IFNAME=hsn0
-export NCCL_NET_GDR_LEVEL=PHB
+export FI_MR_CACHE_MONITOR=userfaultfd
 export HF_HUB_OFFLINE=1
 export HF_DATASETS_OFFLINE=1
 export TRANSFORMERS_OFFLINE=1
