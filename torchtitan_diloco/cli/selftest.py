@@ -1,4 +1,4 @@
-"""``torchtitan-diloco selftest``: check the installation on this machine's devices or on a compute node."""
+"""``torchtitan-diloco selftest``: check the installation on this machine's devices or on compute nodes."""
 
 import json
 import math
@@ -26,6 +26,7 @@ from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
 from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.observe.events import write_json
 from torchtitan_diloco.selftest.checks import CHECKS, Suite
+from torchtitan_diloco.selftest.fabric import FABRIC
 from torchtitan_diloco.selftest.job import LOG, script_of, wait_for_report
 from torchtitan_diloco.selftest.report import REPORT, run_check, versions
 from torchtitan_diloco.selftest.settings import SETTINGS, applies, own_settings
@@ -36,6 +37,7 @@ from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import script_paths
 
 WALLTIME = "00:30:00"
+ON_ONE_NODE = ",".join(name for name in CHECKS if name != FABRIC)
 
 
 @dataclass(kw_only=True, slots=True)
@@ -50,11 +52,13 @@ class Selftest:
     """A run's TOML file. The tiny model uses its settings for CUDA graphs, compilation, precision and the optimizer. With
     --site, the job also uses its [slurm] settings, except for the size and the walltime."""
     site: Annotated[str | None, shown("SITE", "run on this machine")] = None
-    """Submit a one-node Slurm job with this site profile, and wait for it."""
+    """Submit a Slurm job with this site profile, and wait for it."""
+    nodes: Annotated[int | None, shown("N", "2 if the island has several, else 1")] = None
+    """The nodes of that job. With several, the check "fabric" sends FSDP's and Muon's collectives between them."""
     island: Annotated[int | None, shown("N", "the island at the site"), ISLAND_ID] = None
     """The island of FILE whose settings apply."""
-    only: Annotated[str, shown("CHECK,...")] = ",".join(CHECKS)
-    """The checks to run, separated by commas."""
+    only: Annotated[str, shown("CHECK,...")] = ON_ONE_NODE
+    """The checks to run, separated by commas. With --site, the default also includes "fabric"."""
     folder: Annotated[Path | None, shown_as_output("FOLDER", "outputs/selftest-TIME"), Also("--folder")] = (
         None
     )
@@ -73,6 +77,8 @@ PARSER = Parser[Selftest]("selftest", Selftest, with_settings=Selftest)
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError."""
     options, overrides = PARSER.parse(argv)
+    if options.site and options.only == ON_ONE_NODE:
+        options.only = f"{FABRIC},{ON_ONE_NODE}"
     _validate(options, overrides)
     folder = (options.folder or Path("outputs", time.strftime("selftest-%Y%m%d-%H%M%S"))).absolute()
     resolved = load_config(options.file or CONFIG, overrides)
@@ -82,7 +88,8 @@ def main(argv: Sequence[str]) -> int:
         report = _run_here(options, folder, settings)
     else:
         job = _job(options, options.site, config, overrides)
-        script = script_of(job, folder, [f"--only={options.only}", f"--timeout={options.timeout}"], settings)
+        arguments = [f"--only={options.only}", f"--timeout={options.timeout}"]
+        script = script_of(job, folder, arguments, settings, options.timeout)
         if options.dry_run:
             print(script, end="")
             return EXIT_DONE
@@ -101,10 +108,17 @@ def _validate(options: Selftest, overrides: Sequence[str]) -> None:
     for key in (word.partition("=")[0] for word in overrides if word.startswith("--")):
         of_job = key.startswith("--slurm.")
         is_accepted = of_job or applies(key.removeprefix("--").replace("no-", "").replace("-", "_"))
-        if key in ("--slurm.nodes", "--slurm.ranks") or ("." in key and not is_accepted):
+        if key == "--slurm.nodes":
+            raise UserError(f"{key} is the size of a training job; give --nodes for that of selftest")
+        if key == "--slurm.ranks" or ("." in key and not is_accepted):
             raise UserError(f"{key}: selftest trains its own model on one node; leave it out")
         if of_job and options.site is None:
             raise UserError(f"{key} describes a Slurm job; add --site NAME or leave it out")
+    if options.nodes is not None:
+        if options.site is None or options.nodes < 1:
+            raise UserError("--nodes is the size of a Slurm job; give at least 1, together with --site NAME")
+        if options.nodes > 1 and FABRIC not in options.only.split(","):
+            raise UserError(f'--nodes: only the check "{FABRIC}" uses several nodes; add it to --only')
     if options.dry_run and options.site is None:
         raise UserError("--dry-run prints a Slurm job; add --site NAME or leave it out")
     if options.island is not None and options.file is None:
@@ -123,7 +137,7 @@ def _island(options: Selftest, run: RunConfig) -> RunConfig:
 def _create(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        of_job = (LOG, SETTINGS) if (folder / LOG).exists() else ()
+        of_job = (LOG, SETTINGS, FABRIC) if (folder / LOG).exists() else ()
         used = any(path.name not in of_job for path in folder.iterdir())
         if not used:
             (folder / REPORT).touch()
@@ -153,11 +167,21 @@ def _run_here(options: Selftest, folder: Path, settings: dict[str, Any]) -> dict
     return report
 
 
+def _default_nodes(options: Selftest, training: Job) -> int:
+    """Return 2 if the fabric is to be checked and the island uses it, unless the queue takes only single nodes."""
+    if options.only == FABRIC:
+        return 2
+    if training.nodes == 1 or FABRIC not in options.only.split(","):
+        return 1
+    return min((2, 1), key=lambda nodes: len(list(replace(training, nodes=nodes).refusals())))
+
+
 def _job(options: Selftest, site: str, config: RunConfig, overrides: Sequence[str]) -> Job:
     profile = load_site(site, options.file or Path(CONFIG.name))  # without a file, look in ./sites
     if not any(word.partition("=")[0] == "--slurm.time" for word in overrides):
         config = replace(config, slurm=replace(config.slurm, time=WALLTIME))
-    job = Job(config, profile, nodes=1, ranks=1)
+    training = Job.of_island(config, profile)
+    job = replace(training, nodes=options.nodes or _default_nodes(options, training))
     require_expanded(config, [key for key in script_paths(job) if key.startswith("slurm.")])
     for why, certain in job.refusals():
         if certain and not options.dry_run:

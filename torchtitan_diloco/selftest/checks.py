@@ -11,6 +11,7 @@ from pathlib import Path
 
 from torchtitan_diloco.island.accelerator import VISIBLE
 from torchtitan_diloco.launcher.devices import visible_gpus
+from torchtitan_diloco.selftest.fabric import FABRIC, judge
 from torchtitan_diloco.selftest.settings import SETTINGS, for_reference, tiny_run
 from torchtitan_diloco.selftest.trial import Trial, require
 
@@ -199,9 +200,17 @@ def rejoin(suite: Suite, name: str = "diloco", options: Options | None = None) -
     return seen
 
 
+def fabric(suite: Suite) -> str:
+    """Judge the collectives that the Slurm job has sent between its nodes."""
+    if not (suite.workspace / FABRIC).exists():
+        raise Skipped("needs a Slurm job of several nodes; give --site NAME and --nodes 2")
+    return judge(suite.workspace / FABRIC)
+
+
 CHECKS: dict[str, Callable[[Suite], str]] = {
     "cpu": cpu,
     **{name: partial(method, name=name) for name in METHODS},
     "resume": resume,
     "rejoin": rejoin,
+    FABRIC: fabric,
 }

@@ -1,4 +1,4 @@
-"""Run ``selftest`` as a Slurm job on one node, in the environment that the site's training jobs get."""
+"""Run ``selftest`` as a Slurm job, in the environment that the site's training jobs get."""
 
 import json
 import shlex
@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.selftest.fabric import FABRIC, step_lines
 from torchtitan_diloco.selftest.report import REPORT
 from torchtitan_diloco.selftest.settings import SETTINGS, tiny_run
 from torchtitan_diloco.slurm import client, script
@@ -19,9 +20,16 @@ _OF_TRAINING = ("--job-name=", "--signal=", "--dependency=singleton", "--requeue
 
 
 def script_of(
-    job: Job, folder: Path, arguments: Sequence[str], settings: Mapping[str, Any] | None = None
+    job: Job,
+    folder: Path,
+    arguments: Sequence[str],
+    settings: Mapping[str, Any] | None = None,
+    timeout_s: float = 600.0,
 ) -> str:
-    """Render a job that runs ``selftest`` with ``arguments`` and the user's ``settings`` in ``folder``. Raises UserError."""
+    """Render a job that runs ``selftest`` with ``arguments`` and the user's ``settings`` in ``folder``. Raises UserError.
+
+    A job of several nodes first probes the network between them, for at most ``timeout_s``.
+    """
     options = [option for option in script.directives(job) if not option.startswith(_OF_TRAINING)]
     comments = [f"#SBATCH {option}" for option in ["--job-name=diloco-selftest", *options]]
     log = f"exec >>{shlex.quote(str(folder / LOG))} 2>&1"
@@ -35,6 +43,7 @@ def script_of(
         *script.head(job, comments, [log], [Mount(shlex.quote(str(folder)))]),
         '[ -z "${undefined:-}" ] || exit 2',
         script.shell_function("exec_step"),
+        *(step_lines(job, folder / FABRIC, timeout_s) if job.nodes > 1 else []),
         'mkdir -p "$caches"',
         """trap 'rm -rf "$caches"' EXIT""",
         *prepare,

@@ -32,6 +32,12 @@ def require(holds: object, problem: str) -> None:
         raise CheckFailed(problem)
 
 
+def first_errors(log: str, fallback: str) -> str:
+    """Return the first distinct errors in the text of a ``log``, or else the last lines of ``fallback``."""
+    errors = [line for line in log.splitlines() if "error: " in line.lower()]
+    return "\n".join([*dict.fromkeys(errors)][:5] or fallback.splitlines()[-10:])
+
+
 @dataclass
 class Trial:
     """A run in ``workspace / name``. Trials of one workspace share their corpus. Methods raise CheckFailed.
@@ -116,10 +122,7 @@ class Trial:
 
     def _errors(self) -> str:
         """Return the first errors of the islands, or else the launcher's last lines."""
-        errors = [line for line in self.island_logs().splitlines() if "error: " in line.lower()]
-        return "\n".join(
-            [*dict.fromkeys(errors)][:5] or self.log.read_text(errors="replace").splitlines()[-10:]
-        )
+        return first_errors(self.island_logs(), self.log.read_text(errors="replace"))
 
     def island_logs(self, island: int | str = "*") -> str:
         return "".join(

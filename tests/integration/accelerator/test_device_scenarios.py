@@ -83,7 +83,7 @@ def test_a_sharded_island_streams_fragments_and_saves_through_pinned_memory(suit
     assert {event["committed"] for event in trial.events(0, "round")} == {True}
 
 
-@pytest.mark.parametrize("name", checks.CHECKS)
+@pytest.mark.parametrize("name", [name for name in checks.CHECKS if name != checks.FABRIC])
 def test_each_check_of_selftest_passes(suite: Suite, name: str) -> None:
     try:
         print(checks.CHECKS[name](suite))  # raises CheckFailed

@@ -28,7 +28,10 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("--only dilocco", 'no check "dilocco"'),
         ("--timeout nan", "--timeout"),
         ("--training.steps 5", "its own model"),
-        ("--site lumi --slurm.nodes=2", "one node"),
+        ("--site lumi --slurm.nodes=2", "give --nodes"),
+        ("--nodes 2", "with --site"),
+        ("--site lumi --nodes 0", "at least 1"),
+        ("--site lumi --nodes 2 --only cpu", "add it to --only"),
         ("--slurm.account x", "add --site"),
         ("--dry-run", "add --site"),
         ("--optimizer.lr 1", "its own model"),
@@ -52,7 +55,7 @@ def test_usage_errors_leave_nothing(words: str, message: str, capsys: pytest.Cap
 def test_every_site_gets_a_valid_script(
     site: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert dispatch(["selftest", "--site", site, "--dry-run", "--folder", "it's $(here)"]) == 0
+    assert dispatch(["selftest", "--site", site, "--nodes=2", "--dry-run", "--folder", "it's $(here)"]) == 0
     script = capsys.readouterr().out
     subprocess.run(["bash", "-n"], input=script, text=True, check=True)
     assert f"--folder={tmp_path}/it's $(here)" in shlex.split(script.splitlines()[-1])
@@ -64,10 +67,44 @@ def test_the_job_takes_account_and_image_from_a_run(capsys: pytest.CaptureFixtur
     for expected in (
         "--account=project_465000000",
         "torchtitan-diloco.sif",
-        "--nodes=1\n",
+        "--nodes=2\n",
+        "ranks=8 ",
+        "result.json 800 ",
         "--time=00:30:00",
     ):
         assert expected in script
+
+
+@pytest.mark.parametrize(
+    "words, nodes",
+    [
+        ("", 1),
+        ("--only fabric", 2),
+        ("run.toml", 2),
+        ("run.toml --nodes 3", 3),
+        ("run.toml --nodes 1", 1),
+        ("run.toml --only cpu", 1),
+        ("run.toml --slurm.partition dev-a100-80", 1),
+    ],
+)
+def test_the_job_has_several_nodes_only_for_the_fabric(words: str, nodes: int, capsys) -> None:
+    Path("run.toml").write_text('model.name = "llama3"\nslurm.nodes = 4')
+    assert dispatch(["selftest", *words.split(), "--site=deucalion", "--dry-run"]) == 0
+    script = capsys.readouterr().out
+    assert f"#SBATCH --nodes={nodes}\n" in script
+    assert ("fabric_probe" in script) == (nodes > 1)
+
+
+@pytest.mark.parametrize(
+    "profile_gbit, verdict, detail", [(0, "pass", "not judged"), (100, "pass", "25.0%"), (800, "fail", "TCP")]
+)
+def test_the_slower_of_fsdps_rates_is_compared_with_the_profile(profile_gbit, verdict, detail) -> None:
+    rates = {"all-gather": 90, "reduce-scatter": 25, "all-to-all": 1}
+    result = {"stage": "done", "layout": "", "gbit": rates, "profile_gbit": profile_gbit}
+    Path("fabric").mkdir()
+    Path("fabric/result.json").write_text(json.dumps(result))
+    check = selftest.run_check(checks.Suite(Path()), "fabric")
+    assert check["result"] == verdict and detail in check["detail"]
 
 
 def test_a_run_that_hangs_fails_its_check(

@@ -52,6 +52,7 @@ COMMANDS = {
     "bin/python": f"""[ -n "${{IN_IMAGE:-}}" ] || exit 127
 case $* in
     *.decide*) PYTHONPATH={REPO} exec {sys.executable} "$@" ;;
+    *fabric_probe*) touch "${{@: -2:1}}" ;;
     *distributed.run* | *selftest*) {STUB} trainer "$@" ;;
 esac""",
 }
@@ -102,12 +103,17 @@ def test_the_step_can_read_and_write_the_paths_of_the_run(
     }
     assert load_site(site).site.container != "none"
 
-    for command in (["slurm", "submit"], ["selftest", f"--folder={host}/scratch/test"]):
+    for command in (["slurm", "submit"], ["selftest", "--nodes=2", f"--folder={host}/scratch/test"]):
         assert dispatch([*command, "run.toml", "--site", site, "--dry-run", "--slurm.image", IMAGE]) == 0
         (tmp_path / "job.sh").write_text(capsys.readouterr().out)
         code = subprocess.run(
             ["bash", tmp_path / "job.sh"], env=environment, timeout=HANG_S, check=False
         ).returncode
         assert code == 0, [log.read_text()[-3000:] for log in host.rglob("*.log")]
-    for name in ("it's saved/written", "staged/new/corpus/written", "test/report.json"):
+    for name in (
+        "it's saved/written",
+        "staged/new/corpus/written",
+        "test/report.json",
+        "test/fabric/result.json",
+    ):
         assert (host / "scratch" / name).exists()
