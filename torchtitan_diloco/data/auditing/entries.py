@@ -1,82 +1,79 @@
 """Validate ledger entries, which may have been edited by hand."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from torchtitan_diloco.outer.data_assignment import expand, split
 from torchtitan_diloco.outer.leases import Leases, is_lease, parse_name
 
-Test = Callable[[Any], bool]
+Test = Callable[[Any], bool]  # a released name
 
 
-def _is(*kinds: type) -> Test:
-    return lambda value: isinstance(value, kinds) and not isinstance(value, bool)
+class _Stream(str):
+    """The name of a shard's stream or of a lease."""
 
 
-def _count(value: Any) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and value >= 0
+class _Shards(str):
+    """Ranges of shard numbers."""
 
 
-def _dict(key: Test, value: Test) -> Test:
-    return lambda mapping: isinstance(mapping, dict) and all(key(k) and value(v) for k, v in mapping.items())
-
-
-def _parsed(parse: Callable[[str], object]) -> Test:
-    def test(value: Any) -> bool:
-        try:
-            return isinstance(value, str) and parse(value) is not None
-        except ValueError:
-            return False
-
-    return test
-
-
-def _range(value: Any) -> bool:
-    return isinstance(value, list) and len(value) == 2 and all(map(_count, value)) and value[0] <= value[1]
-
-
-def _source(value: Any) -> bool:
-    return (
-        isinstance(value, dict)
-        and isinstance(value.get("path"), str)
-        and _count(value.get("samples"))
-        and _count(value.get("shards"))
-        and value["shards"] > 0
-    )
-
-
-_text, _number, _island = _is(str), _is(int, float), _parsed(int)
-_stream = _parsed(lambda name: parse_name(name) if is_lease(name) else split(name))
-_streams = _dict(_stream, _range)
-_holds = _dict(_text, _parsed(expand))
-_place: dict[str, Test] = {
-    "t": _number,
-    "island": _is(int),
-    "lineage": _text,
-    "slot": _is(int),
-    "tokens_total": _number,
+_PARSERS: dict[type, Callable[[str], object]] = {
+    _Stream: lambda name: parse_name(name) if is_lease(name) else split(name),
+    _Shards: expand,
 }
-_KINDS: dict[str, dict[str, Test]] = {
-    "start": {"sources": _dict(_text, _source), "holds": _holds},
-    "head": _place | {"positions": _dict(_stream, _count)},
-    "commit": _place
-    | {
-        "parent": _text,
-        "consumed": _dict(_island, _streams),
-        "skipped": _dict(_island, _streams),
-        "members": _dict(_island, _holds),
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class _Range(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    begin: _Count
+    end: _Count
+
+    def __post_init__(self) -> None:
+        if self.begin > self.end:
+            raise ValueError("the range ends before it begins")
+
+
+class _Source(msgspec.Struct):
+    path: str
+    samples: _Count
+    shards: Annotated[int, msgspec.Meta(gt=0)]
+
+
+_Streams = dict[_Stream, _Range]
+_Positions = dict[_Stream, _Count]
+_Holds = dict[str, _Shards]
+_PLACE = {"t": float, "island": int, "lineage": str, "slot": int, "tokens_total": float}
+_FIELDS: dict[str, dict[str, Any]] = {
+    "start": {"sources": dict[str, _Source], "holds": _Holds},
+    "head": {**_PLACE, "positions": _Positions},
+    "commit": {
+        **_PLACE,
+        "parent": str,
+        "consumed": dict[int, _Streams],
+        "skipped": dict[int, _Streams],
+        "members": dict[int, _Holds],
     },
-    "dropped": {"lineage": _text, "streams": _streams, "cause": _text},
-    "rollback": {"generation": _count, "step": _count, "slot": _count, "lineage": _text, "positions": _dict(_stream, _count)},
-    "reading": {"lineage": _text, "streams": _streams},
+    "dropped": {"lineage": str, "streams": _Streams, "cause": str},
+    "rollback": {"generation": _Count, "step": _Count, "slot": _Count, "lineage": str, "positions": _Positions},
+    "reading": {"lineage": str, "streams": _Streams},
 }  # fmt: skip
+_SCHEMAS = {kind: msgspec.defstruct(kind, fields.items()) for kind, fields in _FIELDS.items()}
+
+
+def _parse_text(kind: type, value: Any) -> Any:
+    """Check a string that has a syntax of its own, for msgspec. Raises ValueError."""
+    _PARSERS[kind](msgspec.convert(value, str))
+    return kind(value)
 
 
 def is_entry(kind: str, entry: dict[str, Any]) -> bool:
     """Return whether an entry has the fields and types that its ``kind`` requires. Unknown kinds are accepted."""
-    if "leases" in entry:
-        try:
+    try:
+        msgspec.convert(entry, _SCHEMAS.get(kind, Any), str_keys=True, dec_hook=_parse_text)
+        if "leases" in entry:
             Leases.from_json(entry["leases"])
-        except ValueError:
-            return False
-    return all(key in entry and test(entry[key]) for key, test in _KINDS.get(kind, {}).items())
+    except ValueError:
+        return False
+    return True
