@@ -11,7 +11,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 [ -x .venv/bin/uv ] || .venv/bin/python -m pip install -q uv
 [ -x .venv-latest/bin/python ] || .venv/bin/uv venv -q --python .venv/bin/python .venv-latest
 printf '%s\n' 'torchtitan==0.4.*' "torch==${TORCH:-2.16}.*" > .venv-latest/overrides.txt
-.venv/bin/uv pip install -q --python .venv-latest --override .venv-latest/overrides.txt -e ".[dev]" pip
+.venv/bin/uv pip install --python .venv-latest --override .venv-latest/overrides.txt -e ".[dev]" pip
 
 # An environment on top of that one has TorchTitan 0.3. Unlike uv, pip sees the packages below, and adds only what differs.
 titan03=.venv-latest/titan03

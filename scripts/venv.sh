@@ -21,11 +21,11 @@ install_package() {
             return
         fi
     done
-    echo "installing $2 and what it needs into .venv (once; PyTorch alone is several GB, so minutes)"
+    echo "Installing the package into .venv. PyTorch alone is several GB, so the first time takes minutes."
     # A new environment gets the tested versions. One that has PyTorch keeps it, since it may be the build for your GPUs.
     local constraints=constraints.txt
     ! compgen -G '.venv/lib/*/site-packages/torch-*.dist-info' >/dev/null || constraints=/dev/null
-    .venv/bin/python -m pip install -q -c "$constraints" -e "$2"
+    .venv/bin/python -m pip install -c "$constraints" -e "$2"
     write_stamp "$1"
 }
 
