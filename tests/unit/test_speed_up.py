@@ -145,8 +145,7 @@ def test_the_fleet_has_the_method_of_the_recipe():
     recipe = dict(flatten(tomllib.loads(arms.RECIPE.read_text())["semi_sync"], "semi_sync."))
     fleet = arms.DECOUPLED | Comparison(Results(PUBLISHED, {})).search(arms.RECIPE_STEP_FLEET)[0]
     assert recipe.keys() == arms.DECOUPLED.keys()
-    # Without outages, no delta comes near either limit.
-    assert {key for key in recipe if recipe[key] != fleet[key]} == {"semi_sync.decoupled.max_staleness"}
+    assert {key for key in recipe if recipe[key] != fleet[key]} == set()
 
 
 def test_fragments_take_turns_on_the_hubs_link():

@@ -120,7 +120,7 @@ def serve(
     heartbeat: Heartbeat | None = None,
 ) -> None:
     with quick_imports():
-        from torchtitan_diloco.hub.core.timeouts import HOUR_S, WINDOWS, Timeouts
+        from torchtitan_diloco.hub.core.timeouts import Timeouts
         from torchtitan_diloco.hub.http.auth import Access
         from torchtitan_diloco.hub.pings import Pings
         from torchtitan_diloco.hub.server import HubServer
@@ -132,14 +132,7 @@ def serve(
         from torchtitan_diloco.net.inbox import Inbox
 
     host, _, port = config.syncer.bind.rpartition(":")
-    wait_s = config.syncer.wait_s
-    rules = Timeouts(
-        config.syncer.heartbeat_timeout_s,
-        config.syncer.hang_timeout_s,
-        HOUR_S if wait_s is None else wait_s,
-        WINDOWS if wait_s is None else 0.0,
-        resume_together,
-    )
+    rules = Timeouts.of(config.syncer, resume_together)
     tokens, cert = config.syncer.tokens, config.syncer.cert
     run_id = os.environ.get(RUN_ID, config.job.name)
     mirrors = Mirrors(config.syncer, folder_of(config))

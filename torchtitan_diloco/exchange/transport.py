@@ -72,6 +72,7 @@ class Outcome(SlotResult):
         bytes_sent, bytes_received: Payload bytes, including those of failed attempts.
         needs_checkpoint: Asks the island to save now, because a peer has left with a newer model than its last
             checkpoint.
+        discount: In a decoupled island's receipt, the share of its weight that the delta has kept.
     """
 
     status: Literal["committed", "failed", "behind", "withdrawn", "open"]
@@ -80,6 +81,7 @@ class Outcome(SlotResult):
     bytes_sent: int = 0
     bytes_received: int = 0
     needs_checkpoint: bool = False
+    discount: float = 1.0
 
     def apply(self, state: OuterState, fragment: int) -> None:
         """Advance ``fragment`` of ``state`` past the slot, if the slot committed or failed."""

@@ -22,16 +22,20 @@ SATURATED = 0.8
 REMEDIES = {
     "CPU": "give the hub more or faster cores, or choose a cheaper merge rule",
     "disk": "raise hub.save_interval_s or hub.write_backlog_mb, or move hub.dir to a faster disk",
-    "link": "use a smaller semi_sync.codec.wire, more transport.streams or a faster link",
+    "link": "use a smaller semi_sync.codec.wire, more transport.streams or a faster link at the hub or the slowest site",
 }
 
 
 class Backlog:
-    """Keeps ``alert`` up to date from samples of what the hub is doing. It is "" while the hub keeps up."""
+    """Keeps ``alert`` up to date from samples of what the hub is doing. It is "" while the hub keeps up.
+
+    ``slow_sites`` is the same for the islands that do not keep up with the hub. Other threads may read both.
+    """
 
     def __init__(self, hub: Hub, cpu_s: Callable[[], float] = time.process_time) -> None:
         self._hub, self._cpu_s = hub, cpu_s
         self.alert = ""
+        self.slow_sites = ""
         self._start()
 
     def _start(self) -> None:
@@ -42,6 +46,7 @@ class Backlog:
     def sample(self, is_waiting_for_disk: bool, is_sending: bool) -> None:
         """Call every ``SAMPLE_S``, from the event loop."""
         hub, state = self._hub, self._hub.run.state
+        self.slow_sites = hub.rounds.pacing.alert() if hub.rounds else ""
         if state is None or not hub.membership.members:
             self.alert = ""
             return self._start()

@@ -29,7 +29,7 @@ FROZEN_S = 10.0
 """A hub that answers no request for this long has an outage."""
 NOTICE_S = 3600.0
 """A dropped amendment is an alert until the next request, or for this long. So is the loss of the hub's state."""
-WHILE_RUNNING = ("mirror", "hub_behind")
+WHILE_RUNNING = ("mirror", "hub_behind", "site_behind")
 """The kinds that a stopped hub's stored report omits. A stop does not end them for the receivers of alerts."""
 PREFIX = "the hub: "
 
@@ -91,6 +91,7 @@ class HubHealth:
             "amend": self._dropped_amendment(),
             "mirror": failing_mirrors(self._spools(), self._now()),
             "hub_behind": self._backlog.alert if self._backlog else "",
+            "site_behind": self._backlog.slow_sites if self._backlog else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),
         }

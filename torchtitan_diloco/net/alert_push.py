@@ -166,7 +166,8 @@ class AlertPush:
         if raised.id not in self._inherited or self._now() - self._began > RELEARN_S or is_finished(run):
             return False
         is_unheard = any(state_of(report) == "silent" for report in run.islands.values())
-        return is_unsaved or raised.kind == "hub_behind" or (is_unheard and raised.kind in OF_RUNNING_ISLANDS)
+        is_unmeasured = raised.kind in ("hub_behind", "site_behind")
+        return is_unsaved or is_unmeasured or (is_unheard and raised.kind in OF_RUNNING_ISLANDS)
 
     def _queue(self, messages: Sequence[Message]) -> None:
         for setting, queue in self._stored.queues.items():

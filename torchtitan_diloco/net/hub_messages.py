@@ -439,6 +439,7 @@ class SlotRecord(SlotResult):
         numbers: With "decoupled", the number of each taker's submission. Only the hub stores them.
         norms: The islands' delta norms, for the hub's status. They are neither sent nor stored.
         discounts: With the adaptive outer step, the staleness discount in each weight; empty if no delta is stale.
+        factors: The same by island, with any outer step, for the receipts. They are neither sent nor stored.
     """
 
     status: Literal["committed", "failed"]
@@ -448,6 +449,11 @@ class SlotRecord(SlotResult):
     numbers: Mapping[int, int] = field(default_factory=dict, compare=False)
     norms: Mapping[int, float] = field(default_factory=dict, compare=False)
     discounts: tuple[Annotated[float, Meta(gt=0, le=1)], ...] = ()
+    factors: Mapping[int, float] = field(default_factory=dict, compare=False)
+
+    def discount_of(self, island: int) -> float:
+        factors = self.factors or dict(zip(self.participants, self.discounts, strict=False))
+        return factors.get(island, 1.0)
 
     def number_of(self, island: int) -> int:
         return self.numbers.get(island, self.slot)
@@ -457,6 +463,7 @@ class SlotRecord(SlotResult):
         omitted = (
             "numbers",
             "norms",
+            "factors",
             *(name for name in ("requests", "discounts") if not getattr(self, name)),
         )
         return {name: value for name, value in to_builtins(self).items() if name not in omitted}
@@ -468,7 +475,7 @@ class SlotRecord(SlotResult):
     def from_json(cls, data: Mapping[str, Any]) -> "SlotRecord":
         """Raises ValueError for anything that ``to_json`` does not give."""
         record: SlotRecord = convert(data, cls, str_keys=True)
-        known = {f.name for f in fields(cls)} - {"norms"}
+        known = {f.name for f in fields(cls)} - {"norms", "factors"}
         optional = {"tokens", "reason", "asked", "digest", "nbytes", "numbers", "requests", "discounts"}
         if not known - optional <= data.keys() <= known:
             raise ValueError(f"malformed outcome with the fields {sorted(data)}")

@@ -233,11 +233,12 @@ class Behind(Reply, frozen=True, tag="behind"):
 
 
 class Consumed(Reply, frozen=True, tag="consumed"):
-    """``slot`` has merged or dropped a decoupled island's delta. See ``SlotResult``."""
+    """``slot`` has merged or dropped a decoupled island's delta. See ``SlotResult`` and ``Receipt``."""
 
     slot: int
     participants: tuple[int, ...]
     reason: str = ""
+    discount: float = 1.0
 
 
 SlotReply = Unknown | Pending | Withdrawn | Behind | Consumed

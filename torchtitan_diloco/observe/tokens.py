@@ -31,6 +31,7 @@ class TokenCounts(Struct):
         steps: Inner steps made, with repeated ones and without skipped ones.
         lost: By cause.
         sent: Fragment, number and tokens of each pending delta that the island has sent.
+        discounted: The part of the merged tokens that the staleness discount has taken.
     """
 
     steps: int = 0
@@ -38,6 +39,12 @@ class TokenCounts(Struct):
     merged: int = 0
     lost: dict[str, int] = {}
     sent: list[tuple[int, int, float]] = []
+    discounted: int = 0
+
+    @property
+    def useful(self) -> int:
+        """The merged tokens, each weighted by the staleness discount of its delta."""
+        return max(0, self.merged - self.discounted)
 
     @property
     def total_lost(self) -> int:
@@ -51,6 +58,8 @@ class TokenCounts(Struct):
         parts = [f"{self.trained:,} tokens trained in {self.steps:,} steps", f"{self.merged:,} merged"]
         if self.trained:
             parts[1] += f" ({1000 * self.merged // self.trained / 10:.1f}%)"  # never rounded up to 100%
+        if self.discounted:
+            parts.append(f"{self.useful:,} useful")
         if self.pending:
             parts.append(f"{self.pending:,} pending")
         causes = ", ".join(f"{cause} {tokens:,}" for cause, tokens in Counter(self.lost).most_common())
@@ -63,5 +72,6 @@ def total(islands: Iterable[TokenCounts]) -> TokenCounts:
         whole.steps += counts.steps
         whole.trained += counts.trained
         whole.merged += counts.merged
+        whole.discounted += counts.discounted
         whole.lost = dict(Counter(whole.lost) + Counter(counts.lost))
     return whole

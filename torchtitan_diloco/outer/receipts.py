@@ -3,12 +3,13 @@
 from msgspec import Struct
 
 
-class Receipt(Struct, frozen=True):
-    """``slot`` consumed the delta that was sent under ``number``, and merged or dropped it."""
+class Receipt(Struct, frozen=True, omit_defaults=True):
+    """``slot`` consumed the delta that was sent under ``number``, and merged it with ``discount`` or dropped it."""
 
     number: int
     slot: int
     merged: bool
+    discount: float = 1.0
 
 
 class Receipts(Struct, frozen=True):

@@ -17,7 +17,7 @@ from torchtitan_diloco.planning.resources import Bytes
 from torchtitan_diloco.planning.saving import saves
 from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Island, Scenario
 from torchtitan_diloco.planning.throughput import overwritten_share, throughput
-from torchtitan_diloco.planning.timing import Timing, predict, rejoin_s
+from torchtitan_diloco.planning.timing import Timing, following_period_s, predict, rejoin_s
 from torchtitan_diloco.planning.traffic import merge_rules, traffic
 from torchtitan_diloco.sites.network import kind_at
 from torchtitan_diloco.units import duration, size
@@ -226,6 +226,13 @@ def _shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
     if timing.sync_period_s > timing.interval_s:
         steps = scenario.config.semi_sync.sync_every * timing.sync_period_s / timing.interval_s
         yield f"exchanges cannot keep up with semi_sync.sync_every: each fragment syncs every {steps:.0f} steps or more"
+    if timing.needed_period_s > timing.sync_period_s:
+        slowest = max(scenario.islands, key=lambda island: following_period_s(scenario, island))
+        yield (
+            f"island {slowest.config.island.id} needs {duration(timing.needed_period_s)} per sync, but the hub waits only "
+            f"{duration(timing.sync_period_s)} (hub.max_stretch), so it will fall behind and add little to the model; use a "
+            "faster link or raise semi_sync.sync_every"
+        )
 
 
 def _slow_rejoin(islands: list[IslandEstimate]) -> Iterator[str]:

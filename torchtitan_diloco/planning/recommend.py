@@ -188,7 +188,7 @@ def _rate(scenario: Scenario, changes: Settings) -> _Candidate:
     timing = predict(changed)
     fits = all(fits_memory(island, changed.parameters) for island in changed.islands)
     merged_share = throughput(changed, timing).merged_share
-    score = merged_share * timing.interval_s / timing.sync_period_s
+    score = merged_share * timing.interval_s / max(timing.sync_period_s, timing.needed_period_s)
     delay_share = round(timing.delay_share or 0.0, 6)
     delay_limit = LONG_DECOUPLED_DELAY if changed.config.semi_sync.traits.hub_clock else LONG_DELAY
     return _Candidate(changes, score - (not fits), delay_share, merged_share, delay_limit)

@@ -13,7 +13,7 @@ from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.observe.goodput import Pace
 from torchtitan_diloco.planning.fabric import fsdp_bytes
 from torchtitan_diloco.planning.link import Link
-from torchtitan_diloco.planning.model_size import parameters_and_flops
+from torchtitan_diloco.planning.model_size import known_shape, parameters_and_flops, tensor_shapes
 from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.sites.network import mirror_of
 from torchtitan_diloco.slurm.job import Job
@@ -22,6 +22,8 @@ T = TypeVar("T")
 
 DEFAULT_SITE = "cloud"
 DEFAULT_MFU = 0.4
+NEWTON_SCHULZ_STEPS = 5
+BFLOAT16 = 2
 COPY_RATE = 5e9
 """Assumed bytes per second between a rank's parameters and host memory."""
 LEAST_STEP_S = 0.005
@@ -47,7 +49,7 @@ class Island:
 
     @property
     def is_fabric_bound(self) -> bool:
-        return self.fabric_s >= self.pace.step_s
+        return self.fabric_s >= self.pace.step_s or self.source.startswith("FSDP")
 
     @property
     def is_implausible(self) -> bool:
@@ -166,12 +168,33 @@ def _estimated_pace(job: Job, mfu: float, fabric_s: float) -> tuple[Pace, str]:
             f'site "{job.profile.name}": the speed of gpu = "{job.site.gpu}" is not known; give --step-s or --calibrate'
         )
     seconds = tokens * parameters_and_flops(job.config)[1] / (job.nodes * job.ranks * peak * mfu)
+    optimizer_s = _muon_s(job, peak * mfu)
     if fabric_s > seconds:
-        return Pace(fabric_s, tokens), f"FSDP's traffic at {job.site.fabric_gbit} Gbit/s per node"
+        return Pace(
+            fabric_s + optimizer_s, tokens
+        ), f"FSDP's traffic at {job.site.fabric_gbit} Gbit/s per node"
     source = f"assumed {mfu:.0%} MFU on {job.site.gpu}"
     if job.nodes > 1 and not job.site.fabric_gbit:
         source += ", without FSDP's traffic (the profile has no fabric_gbit)"
-    return Pace(seconds, tokens), source
+    return Pace(seconds + optimizer_s, tokens), source
+
+
+def _muon_s(job: Job, flops_per_s: float) -> float:
+    """Return the time per step to send each matrix to one rank in bfloat16, orthogonalize it, and send it back."""
+    shape = known_shape(job.config)
+    if job.config.optimizer.name != "Muon" or shape is None:
+        return 0.0
+    values = flops = longest = 0
+    for name, size in tensor_shapes(shape):
+        if name.startswith("layers.") and len(size) > 1:
+            rows, columns = sorted(size[-2:])
+            each = NEWTON_SCHULZ_STEPS * (4 * rows**2 * columns + 2 * rows**3)
+            flops += each * math.prod(size[:-2])
+            longest = max(longest, each)
+            values += math.prod(size)
+    compute_s = max(longest, flops / (job.nodes * job.ranks)) / flops_per_s
+    node_bytes = 2 * BFLOAT16 * values / job.nodes * (1 - 1 / job.nodes)
+    return compute_s + node_bytes / ((job.site.fabric_gbit or math.inf) * 1e9 / 8)
 
 
 def tokens_per_step(job: Job) -> int:

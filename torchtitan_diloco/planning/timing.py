@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.validation.codec import SPARSE
 from torchtitan_diloco.outer.merge.cost import RDA_S
+from torchtitan_diloco.outer.stretch import GAIN, longest_gap
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.planning.fabric import FABRIC
 from torchtitan_diloco.planning.hub_load import hub_load, tile_threads, transfer_rate
@@ -38,6 +39,8 @@ HOST_RATE = 800e6
 """Bytes per second that one gateway sends and receives."""
 ENCODE_S, DECODE_S, OUTER_STEP_S = 1.2e-9, 0.4e-9, 1.0e-9
 """Seconds per parameter on one core of a gateway."""
+HASH_S = 0.6e-9
+"""Seconds per parameter for XXH3 on a Xeon. The gateways hash one after another, so more of them do not help."""
 SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
 """The same for top-k codecs with error feedback, at a density of a few percent."""
 RULE_S = RDA_S
@@ -47,6 +50,7 @@ GOOD_UTILIZATION = 0.95
 MERGE_RULE, HUB_CPU = "merge rule", "hub CPU"
 HUB_BANDWIDTH = "hub bandwidth"
 HUB_THROUGHPUT = "hub throughput"
+FOLLOWING = "downloading and applying results"
 SAVING = "checkpoints"
 WINDOW = "transport.streams"
 """The bottleneck of connections that keep too few bytes in flight for the link's delay."""
@@ -65,6 +69,7 @@ class Timing:
         hub_core_s: The hub's CPU time on all threads together.
         saving_loss: The share of the utilization that checkpoints cost.
         delay_s: Time from sending a fragment to applying its result. None if the islands share no anchor.
+        needed_period_s: The ``sync_period_s`` that the slowest link needs. If it is longer, an island falls behind.
     """
 
     interval_s: float
@@ -76,6 +81,7 @@ class Timing:
     hub_core_s: float = 0.0
     saving_loss: float = 0.0
     delay_s: float | None = None
+    needed_period_s: float = 0.0
 
     @property
     def delay_share(self) -> float | None:
@@ -135,10 +141,11 @@ def _without_saves(scenario: Scenario) -> Timing:
     never_waits = sync.traits.hub_clock or sync.traits.standalone
     load = hub_load(scenario, min(busy) if sync.traits.hub_clock else max(busy))
     hub_s = load.core_s / scenario.merge_threads  # transfers, merges and writes share the hub's cores
+    following_s = max(following_period_s(scenario, island) for island in islands)
     if never_waits:
         periods, interval = busy, min(busy) if sync.traits.hub_clock else max(busy)
         # Slots of different fragments are pipelined, so the slowest stage sets the pace.
-        sync_period = max(interval, exchange_s, hub_s, slots * max(causes.values(), default=0))
+        sync_period = max(interval, exchange_s, hub_s, slots * max(causes.values(), default=0), following_s)
     else:
         stalls = (_stall_s(scenario, island, exchange_s, slots) for island in islands)
         interval = sync_period = max(slots * exchange_s, hub_s, *map(sum, zip(busy, stalls, strict=True)))
@@ -151,13 +158,66 @@ def _without_saves(scenario: Scenario) -> Timing:
         slowest = max(causes, key=causes.__getitem__)
         if sync_period == hub_s and load.rule_s < load.core_s / 2:
             slowest = HUB_CPU
+        elif sync_period == following_s and slots * causes[slowest] <= interval:
+            slowest = FOLLOWING
         lost = {
             "host copies": _mean(scenario, [_copy_s(scenario, island) for island in islands]),
             "slowest island": 0 if never_waits else max(busy) - _mean(scenario, busy),
             slowest: sync_period - (interval if never_waits else max(busy)),
         }
         bottleneck = max(lost, key=lost.__getitem__)
-    return Timing(interval, sync_period, causes, shares, utilization, bottleneck, load.core_s)
+    timing = Timing(interval, sync_period, causes, shares, utilization, bottleneck, load.core_s)
+    return _bounded(scenario, timing) if sync.traits.hub_clock else timing
+
+
+def _bounded(scenario: Scenario, timing: Timing) -> Timing:
+    """Limit the hub's wait for slow links. It can still merge no faster than it serves the island with the best one."""
+    period_s = timing.sync_period_s
+    longest_s = timing.interval_s * longest_stretch(scenario)
+    best = max(scenario.islands, key=lambda island: island.link.rate)
+    if period_s > longest_s and any(island.link.rate < best.link.rate for island in scenario.islands):
+        alike = tuple(replace(island, link=best.link) for island in scenario.islands)
+        shortest_s = _without_saves(replace(scenario, islands=alike)).sync_period_s
+        period_s = min(period_s, max(longest_s, shortest_s))
+    return replace(timing, sync_period_s=period_s, needed_period_s=timing.sync_period_s)
+
+
+def longest_stretch(scenario: Scenario) -> float:
+    """Return the largest factor by which the hub lengthens the sync interval. It cannot see its workers' transfers."""
+    sync = scenario.config.semi_sync
+    hub = scenario.config.syncer
+    if not sync.traits.hub_clock or hub.workers or hub.worker_urls:
+        return 1.0
+    return fragment_count(sync) * longest_gap(hub.max_stretch, 1 / fragment_count(sync))
+
+
+def apply_s(scenario: Scenario, island: Island) -> float:
+    """Return the time to decode a result of every fragment, take the outer steps, and hash the deltas and anchors."""
+    decode_s = SPARSE_DECODE_S if scenario.config.semi_sync.codec.wire in SPARSE else DECODE_S
+    return scenario.parameters * ((decode_s + OUTER_STEP_S) / _gateways(island) + 2 * HASH_S)
+
+
+def scatter_s(scenario: Scenario, island: Island) -> float:
+    """Return the time in which the gateways send all anchors to the island's other ranks."""
+    others = 1 - 1 / (island.job.nodes * island.job.ranks)
+    return others * FLOAT32 * scenario.parameters / (_gateways(island) * HOST_RATE)
+
+
+def following_period_s(scenario: Scenario, island: Island) -> float:
+    """Return a decoupled island's time for a result of every fragment. One thread downloads and applies them in turn."""
+    if not scenario.config.semi_sync.traits.hub_clock:
+        return 0.0
+    rate = min(rate_limits(scenario, island, sharing=1).values())
+    return _replay_s(scenario, island, rate) + scatter_s(scenario, island)
+
+
+def _replay_s(scenario: Scenario, island: Island, rate: float) -> float:
+    requests_s = fragment_count(scenario.config.semi_sync) * 2 * island.link.delay_s
+    return (
+        scenario.parameters * traffic(scenario.config).received / rate
+        + requests_s
+        + apply_s(scenario, island)
+    )
 
 
 def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -> float:
@@ -174,13 +234,35 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -
     if not (others and traits.shared_anchor and resources.has_hub(config)):
         return state_bytes / min(limits.values())
     timing = timing or predict(scenario)
-    result_rate = scenario.parameters * traffic(config).received / timing.sync_period_s
-    # `predict` lets the hub serve all islands, so at least ``result_rate`` is left.
-    for name in (HUB_BANDWIDTH, HUB_THROUGHPUT):
-        limits[name] -= others * result_rate
-    rate = min(limits.values())
-    # Each download fetches the results that were committed during the previous one.
-    return state_bytes / rate * sum((result_rate / rate) ** n for n in range(JOIN_DOWNLOADS))
+    results = scenario.parameters * traffic(config).received
+    interval_s = timing.interval_s
+    if traits.hub_clock:  # the fastest of the others sets the pace
+        interval_s = sorted(each.compute_s for each in scenario.islands)[_is_fastest(scenario, island)]
+    shortest_s = max(interval_s, timing.sync_period_s)
+    longest_s = max(interval_s * longest_stretch(scenario), shortest_s)
+
+    def paced_s(own_s: float) -> float:
+        """Return the sync interval while the joiner takes ``own_s`` for the bytes of one interval's results."""
+        return min(max(GAIN * own_s, shortest_s), longest_s)
+
+    hub_rate = min(limits[HUB_BANDWIDTH], limits[HUB_THROUGHPUT])
+    # The joiner gets what the others' results leave of the hub's link, and at least an equal share.
+    left = hub_rate - others * results / paced_s(results / hub_rate * (1 + others / GAIN))
+    rate = min(*limits.values(), max(left, hub_rate / (others + 1)))
+    state_s = state_bytes / rate
+    replay_s = _replay_s(scenario, island, rate)
+    # Each later download fetches the intervals that were committed during the previous one, or the state again.
+    total_s = state_s
+    missed = state_s / paced_s(results / rate)
+    for _ in range(JOIN_DOWNLOADS - 1):
+        download_s = min(missed * replay_s, state_s)
+        total_s += download_s
+        missed = download_s / paced_s(replay_s)
+    return total_s
+
+
+def _is_fastest(scenario: Scenario, island: Island) -> bool:
+    return island.compute_s <= min(each.compute_s for each in scenario.islands)
 
 
 def rate_limits(scenario: Scenario, island: Island, sharing: int) -> dict[str, float]:

@@ -58,6 +58,7 @@ class FragmentAccount(Struct):
     lost: dict[str, int] = {}  # the latest cause is last
     sent: dict[int, Delta] = {}  # by number
     history: list[MergeTotal] = []
+    discount: float = 1.0  # the mean over the merged tokens; a rollback keeps it
 
 
 class Stored(Struct):
@@ -154,13 +155,16 @@ class TokenAccount:
             delta.result = version, lineage[:MARK]
             self._write()
 
-    def settle(self, index: int, number: int, merged: bool, version: int, lineage: str = "") -> None:
+    def settle(
+        self, index: int, number: int, merged: bool, version: int, lineage: str = "", discount: float = 1.0
+    ) -> None:
         """Record a delta's outcome, given the fragment's state since. Tokens that were not merged stay pending."""
         fragment = self.fragments[index]
         delta = fragment.sent.pop(number, None)
         if delta is not None and merged:
             self._reclaim(index, delta.tokens)
             fragment.merged += delta.tokens
+            fragment.discount += (discount - fragment.discount) * delta.tokens / max(1, fragment.merged)
             self._remember(fragment, MergeTotal(version, lineage[:MARK], fragment.merged))
         self._changed = True
 
@@ -245,7 +249,9 @@ class TokenAccount:
         counted = []
         for index, (fragment, state) in enumerate(zip(self.fragments, outer.states, strict=True)):
             for number, delta in sorted(fragment.sent.items()):
+                discount = 1.0
                 if receipts and (receipt := receipts.find(number)):
+                    discount = receipt.discount
                     merged = receipt.merged and receipt.slot < outer.slot
                 elif delta.result:
                     merged = has_ancestor(outer.describe()["fragments"][index], *delta.result)
@@ -255,7 +261,7 @@ class TokenAccount:
                     name, end = delta.reach or ("", 1)
                     merged = number < outer.slot and outer.committed_positions().get(name, 0) >= end
                 if number < before:
-                    self.settle(index, number, merged=merged, version=state.version, lineage=state.lineage)
+                    self.settle(index, number, merged, state.version, state.lineage, discount)
                     if merged:
                         counted.append(number)
         return counted
@@ -325,15 +331,18 @@ class TokenAccount:
         """Return the totals. A token counts in proportion to the parameters of each fragment."""
         counts = TokenCounts(self._stored.steps, self._stored.trained)
         total = 0.0
+        discounted = 0.0
         lost = dict[str, float]()
         for index, (fragment, share) in enumerate(zip(self.fragments, self._shares, strict=True)):
             total += share * fragment.merged
+            discounted += share * fragment.merged * (1 - fragment.discount)
             for cause, tokens in fragment.lost.items():
                 lost[cause] = lost.get(cause, 0.0) + share * tokens
             counts.sent += [
                 (index, n, share * delta.tokens) for n, delta in fragment.sent.items() if delta.tokens
             ]
         counts.merged = round(total)
+        counts.discounted = round(discounted)
         for cause, amount in sorted(lost.items()):  # round the running sum, so that the parts add up
             if whole := round(total + amount) - round(total):
                 counts.lost[cause] = whole

@@ -46,11 +46,12 @@ def test_the_14b_batch_and_schedule_fit_the_run(recipe):
         assert island.job.node_counts[-1] == island.config.slurm.min_nodes
 
 
-@pytest.mark.parametrize("hub_gbit, minutes", [(10, 11), (2, 28)])
+@pytest.mark.parametrize("hub_gbit, minutes", [(10, [13, 9, 13]), (2, [32, 11, 32])])
 def test_a_rejoin_shares_the_hubs_link_with_the_results(hub_gbit, minutes):
     config = load_config(RECIPES[2]).config
     plan = estimate(documented_scenario(config, hub_rate=hub_gbit * 1e9 / 8))
-    assert {round(island.rejoin_s / 60) for island in plan.islands} == {minutes}  # the state alone takes 8
+    # The state alone takes 8. While the fastest site joins, the others commit fewer results.
+    assert [round(island.rejoin_s / 60) for island in plan.islands] == minutes
 
 
 @pytest.mark.slow
@@ -95,7 +96,8 @@ def test_a_step_lasts_at_least_as_long_as_the_traffic_of_fsdp(setting, bytes_per
     plan = estimate(documented_scenario(config))
     jupiter = plan.islands[1]
     assert jupiter.fabric_s == pytest.approx(bytes_per_parameter * plan.parameters / 100e9)
-    assert jupiter.step_s == pytest.approx(max(6.81, jupiter.fabric_s), abs=0.01)
+    muon_s = 25e12 / (0.4 * 989e12) + 3.1e9 / 100e9  # a rank's share of the FLOPs, and a node's bytes
+    assert jupiter.step_s == pytest.approx(max(6.81, jupiter.fabric_s) + muon_s, abs=0.01)
     is_bound = jupiter.fabric_s > 6.81
     assert any("island 1 takes at least" in warning for warning in plan.warnings) == is_bound
     assert (plan.bottleneck == "network inside an island") == is_bound

@@ -220,9 +220,9 @@ def test_the_command_in_the_decoupled_recipe_recommends_no_change(plan):
     assert slower["recommendation"]["settings"]["semi_sync.sync_every"] == 30
 
 
-@pytest.mark.parametrize("sync_every, warns", [(20, True), (40, False)])
-def test_a_link_that_barely_carries_the_syncs_gets_a_warning_about_rejoins(plan, sync_every, warns):
-    options = f"--wan 2Gbit,25ms --hub-wan 1.5Gbit --merge-threads 4 --semi_sync.sync_every {sync_every}"
+@pytest.mark.parametrize("max_stretch, warns", [(1, True), (4, False)])
+def test_a_link_that_barely_carries_the_syncs_gets_a_warning_about_rejoins(plan, max_stretch, warns):
+    options = f"--wan 2Gbit,25ms --hub-wan 1.5Gbit --merge-threads 4 --hub.max_stretch {max_stretch}"
     found = plan(options, file=REPO / "train_configs/14b_decoupled.toml")
     assert found["bottleneck"] == "compute"
     assert any("to rejoin" in warning for warning in found["warnings"]) == warns

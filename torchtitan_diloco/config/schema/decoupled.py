@@ -21,3 +21,7 @@ class DecoupledConfig:
     the paper."""
     replay: str = ""
     """Folder of a finished local run whose event tape this run reproduces (`run --replay`); "" = none."""
+
+    def discount(self, staleness: int) -> float:
+        """Return the share of its weight that a delta keeps if it is this many versions old."""
+        return 1 / (1 + self.staleness_discount * staleness)

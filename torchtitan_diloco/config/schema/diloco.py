@@ -9,6 +9,7 @@ from torchtitan_diloco.config.schema.gossip import GossipConfig
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
+from torchtitan_diloco.outer.stretch import MAX_STRETCH
 
 
 @dataclass(kw_only=True, slots=True)
@@ -224,6 +225,9 @@ class SyncerConfig:
     """How long a slot waits for stragglers after the first island is ready; absent = the longer of one hour and two sync
     intervals of the slowest straggler (H x its measured step time). Also the timeout for a stalled upload (absent = one
     hour)."""
+    max_stretch: float = MAX_STRETCH
+    """With "decoupled", the largest factor by which the hub lengthens the sync interval for an island whose link does not
+    keep up; 1 = never."""
     result_log_size: float = 1.0
     """Size limit of the log of results that islands replay to catch up, as a multiple of 8 bytes per parameter."""
     spools: list[str] = field(default_factory=list)

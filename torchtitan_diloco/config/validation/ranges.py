@@ -234,6 +234,7 @@ RANGES: dict[str, Range] = {
     "syncer.save_every": AT_LEAST_1,
     "syncer.save_interval_s": AT_LEAST_0,
     "syncer.write_backlog_mb": AT_LEAST_0,
+    "syncer.max_stretch": _least(1),
     "syncer.result_log_size": POSITIVE,
     "syncer.heartbeat_timeout_s": SECONDS,
     "syncer.hang_timeout_s": SECONDS,

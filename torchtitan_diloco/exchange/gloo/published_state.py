@@ -1,11 +1,11 @@
 """The latest committed state, served to healing peers. It includes slots that local training has not applied yet."""
 
 from collections.abc import Callable
+from threading import Lock
 
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import threading
 
 
 class PublishedState:
@@ -22,7 +22,7 @@ class PublishedState:
         self._offer = offer
         self.on_merge: Callable[[int, int, int, str], None] | None = None
         """See ``Hello``."""
-        self._lock = threading.Lock()
+        self._lock = Lock()
         self._held: OuterState | None = None
         self._settled: dict[int, tuple[Header, Outcome]] = {}
 

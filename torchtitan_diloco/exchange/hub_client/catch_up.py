@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from torchtitan_diloco.durations import UsualDuration
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -13,6 +14,11 @@ from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
+
+MEASURED = 3
+"""Results that are timed before the log is compared with the state. The first may compile the outer step."""
+LEAST_SAVING_S = 60.0
+"""The state must save this much time, because only the log tells the island's events and ledger of every slot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +43,26 @@ class LogReader:
         self._get = get
         self._partial: dict[str, Upload] = {}
         self._progress: dict[str, tuple[OuterState, list[Replayed]]] = {}  # of an interrupted catch-up
+        self.may_skip = True
+        """Whether the state may replace results that the log still holds."""
+        self._timed = 0
+        # Both are per byte of a result.
+        self._download = UsualDuration()
+        self._outer_step = UsualDuration()
+
+    def is_slower(self, state: OuterState, entries: Sequence[Mapping[str, Any]]) -> bool:
+        """Whether to download the state instead of replaying ``entries``, judging by the latest results.
+
+        The hub has compared the bytes. But each result also takes an outer step, which can outlast its download.
+        """
+        if not self.may_skip or self._timed < MEASURED or len(entries) <= len(state.states):
+            return False
+        log_bytes = sum(int(entry["record"].get("nbytes", 0)) for entry in entries)
+        log_s = log_bytes * (self._download.seconds + self._outer_step.seconds)
+        # A fragment has no momentum before its first result.
+        tensors = 1 + max(len(held.buffers()) for held in state.states)
+        state_bytes = tensors * torch.float32.itemsize * sum(fragment.numel for fragment in state.fragments)
+        return log_s > state_bytes * self._download.seconds + LEAST_SAVING_S
 
     def catch_up(
         self, state: OuterState, target: str, request: Callable[[str], Sequence[Mapping[str, Any]] | None]
@@ -50,11 +76,12 @@ class LogReader:
             return []
         head, done = self._progress.get(start) or (state.copy(), [])
         self._progress = {start: (head, done)}
-        for entry in request(state_key(head.describe())) or ():
+        entries = request(state_key(head.describe())) or ()
+        for i, entry in enumerate(entries):
             if done:  # as during a slot, only one fragment is in memory twice
                 replaced = done[-1].outcome.slot % len(state.states)
                 state.storage.offload(state.states[replaced])
-            if (replayed := self.apply(head, entry)) is None:
+            if self.is_slower(head, entries[i:]) or (replayed := self.apply(head, entry)) is None:
                 break
             done.append(replayed)
         self._progress = {}
@@ -80,11 +107,15 @@ class LogReader:
                 result = Upload(record.nbytes, buffer)
             self._partial = {record.digest: result}
             self._get(entry["at"], result)
+            downloaded = time.monotonic()
             self._partial = {}
             merged = self._merge.decode(fragment, result.data).weighted(record.weights, record.discounts)
             advance = state.outer_step(fragment, record.slot)(merged)
             if f"{advance.digest} {advance.merged}" != record.digest:
                 return None
+            self._download.add((downloaded - began) / record.nbytes)
+            self._outer_step.add((time.monotonic() - downloaded) / record.nbytes)
+            self._timed += 1
         common = {field.name: getattr(record, field.name) for field in fields(SlotResult)}
         outcome = Outcome(**common, bytes_received=record.nbytes, exchange_s=time.monotonic() - began)
         before = _without_tensors(state)

@@ -114,15 +114,16 @@ class Follower:
         state = self._view.state.copy()
         transport.resubmit_lost()
         entries = transport.long_poll("/log", PollLog(state_key(state.describe())).to_json())["entries"]
-        for entry in entries or ():
+        for i, entry in enumerate(entries or ()):
             if not self._is_allowed(entry["record"]["slot"]):
                 return
-            if (replayed := transport.log.apply(state, entry)) is None:
+            is_slower = transport.log.is_slower(state, entries[i:])
+            if is_slower or (replayed := transport.log.apply(state, entry)) is None:
                 entries = None
                 break
             transport.resubmit_skipped(replayed)
             self._publish(state, (replayed,))
-        # The log does not lead from this state to the hub's, or a replayed result differed.
+        # The log does not lead from this state to the hub's or takes too long, or a replayed result differed.
         if entries is None:
             self._publish(state, transport.reload(state))
 

@@ -274,7 +274,9 @@ class SlotExchange:
         if isinstance(reply, Behind):
             return Outcome(slot, "behind", reason=reply.reason)
         if isinstance(reply, Consumed):
-            return Outcome(reply.slot, "committed", reply.participants, reason=reply.reason)
+            return Outcome(
+                reply.slot, "committed", reply.participants, reason=reply.reason, discount=reply.discount
+            )
         assert offer.outer_step is not None
         record, place = reply
         if record.status == "failed":

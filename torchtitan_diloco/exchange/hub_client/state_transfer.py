@@ -50,6 +50,7 @@ class StateTransfer:
         self._downloader = StateDownloader()
         self._offered: StateOffer | None = None  # the snapshot of an interrupted download
         self.log = LogReader(merge, connection.get)
+        self.log.may_skip = passes > 1  # a spool has delivered the results before they are read
         self.replayed: list[Replayed] = []
         self._replayed_bytes = 0  # not reported yet
         self._is_elastic = False
@@ -146,7 +147,7 @@ class StateTransfer:
         return DownloadedState(joined, offered.settled, state_key(offered.state), offered.state["slot"])
 
     def _replay(self, state: OuterState, target: str, joining: bool) -> int:
-        """Bring ``state`` to the one named ``target`` if the result log reaches back far enough. Return the bytes."""
+        """Bring ``state`` to the one named ``target`` if the result log is the quicker way. Return the bytes."""
 
         def request(start: str) -> Any:
             return self._connection.ask("POST", "/log", PollLog(start, target).to_json(), wait=0)["entries"]
@@ -156,9 +157,9 @@ class StateTransfer:
         # An interrupted join saves nothing, so it can advance in place, without keeping the old state.
         state.storage.before_replace(state.describe())
         start = state_key(state.describe())
-        entries = None if start == target else request(start)
-        for entry in entries or ():
-            if (replayed := self.log.apply(state, entry)) is None:
+        entries = () if start == target else request(start) or ()
+        for i, entry in enumerate(entries):
+            if self.log.is_slower(state, entries[i:]) or (replayed := self.log.apply(state, entry)) is None:
                 break
             self.replayed.append(replayed)
             self._replayed_bytes += replayed.outcome.bytes_received

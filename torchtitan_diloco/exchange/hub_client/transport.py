@@ -246,6 +246,7 @@ class HubTransport(DecoupledTransport):
         self, state: OuterState, gated: bool, prepare: Callable[[int, torch.Tensor], None]
     ) -> Follower:
         self._connection.follow()
+        self.log.may_skip &= not gated
         return Follower(self, state, gated=gated, prepare=prepare)
 
     def report(self, step: int, step_s: float) -> None:

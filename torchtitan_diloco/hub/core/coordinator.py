@@ -23,7 +23,7 @@ from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
+from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog, outweighs
 from torchtitan_diloco.hub.storage.store import NoStore, Store
 from torchtitan_diloco.net.amendments import Entry, run_is_done
 from torchtitan_diloco.net.errors import RequestError
@@ -276,10 +276,16 @@ class Hub:
         return self.run.payloads[number]
 
     def results(self, member: Member, start: str, end: str = "") -> list[LogEntry] | None:
-        """Return the log from state ``start`` to ``end`` (default: the newest); None if it is incomplete."""
+        """Return the log from state ``start`` to ``end`` (default: the newest); None if the island must take the state.
+
+        That is so if the log is incomplete, or larger than the state. A replay of a tape needs every result.
+        """
         self.membership.offered(member)
         assert self.run.state is not None
-        return self.run.log.between(start, end or key_of_state(self.run.state))
+        entries = self.run.log.between(start, end or key_of_state(self.run.state))
+        if entries and self._script is None and outweighs(entries, self.run.state):
+            return None
+        return entries
 
     # ---- amendments ------------------------------------------------------------------------------------------------
 

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any
+from typing import Any, Literal
 
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
 from torchtitan_diloco.net.errors import RequestError
@@ -26,6 +26,37 @@ class Phase(Enum):
 
 PRESENT = (Phase.JOINING, Phase.MEMBER)
 FIRST_STEP_S = 1.0  # time for a heartbeat to report a step that a late joiner has just finished
+
+Direction = Literal["upload", "download"]
+
+
+@dataclass(slots=True)
+class Flow:
+    """An island's payload bytes in one direction, from which ``pacing`` judges its link.
+
+    Attributes:
+        moved_at: Time of the latest chunk.
+        since_slot, since_measured: The bytes since the latest slot, and since ``measured_at``.
+        overdue_until: The link counts as overdue until then, because a slot has stopped waiting for it.
+        shortfall: Describes the latest measured rate, if that was too low.
+    """
+
+    moved_at: float = -math.inf
+    since_slot: int = 0
+    since_measured: int = 0
+    measured_at: float = 0.0
+    overdue_until: float = -math.inf
+    shortfall: str = ""
+
+    def add(self, nbytes: int, now: float) -> None:
+        self.moved_at = now
+        self.since_slot += nbytes
+        self.since_measured += nbytes
+
+    def measure_from(self, now: float, shortfall: str) -> None:
+        self.measured_at = now
+        self.since_measured = 0
+        self.shortfall = shortfall
 
 
 @dataclass(slots=True)
@@ -80,6 +111,7 @@ class MemberEntry:
     has_work: bool = False
     amendable: tuple[str, ...] = ()
     silence_limit_s: float = math.inf
+    flows: dict[Direction, Flow] = field(default_factory=lambda: {"upload": Flow(), "download": Flow()})
 
     @property
     def progress(self) -> int:
@@ -193,6 +225,11 @@ class Membership:
         entry.heard = self._now()
         entry.idle_s = idle_s
         return entry
+
+    def transferred(self, member: Member, direction: Direction, nbytes: int) -> None:
+        """Record a chunk of a delta, a result or a state."""
+        if entry := self.holder(member.island):
+            entry.flows[direction].add(nbytes, self._now())
 
     def use_spool(self, member: Member, lease_s: float) -> None:
         """Record that a member's heartbeats come through a spool, with a lease of their own. Raises RequestError."""

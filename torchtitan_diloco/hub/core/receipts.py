@@ -34,7 +34,12 @@ class ReceiptLog:
 
     def of(self, island: int) -> tuple[Receipt, ...]:
         return tuple(
-            Receipt(record.number_of(island), record.slot, island in record.participants)
+            Receipt(
+                record.number_of(island),
+                record.slot,
+                island in record.participants,
+                record.discount_of(island),
+            )
             for fragment in range(self._fragments)
             for record in self._latest.get((island, fragment), ())
         )

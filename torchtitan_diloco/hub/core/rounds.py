@@ -14,6 +14,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.hub.core.grace import grace_s, longest_grace_s
 from torchtitan_diloco.hub.core.membership import MemberEntry
+from torchtitan_diloco.hub.core.pacing import Pacing
 from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy, SlotFailure
 from torchtitan_diloco.hub.core.screening import Screened, Screening
 from torchtitan_diloco.hub.core.submissions import Submission, Submissions
@@ -65,6 +66,8 @@ class QuorumRounds(RoundPolicy):
         if bool(options.replay) != (script is not None):
             raise ValueError("semi_sync.decoupled.replay must be set for the hub and the islands alike")
         self.announced: list[Round] = []
+        self.pacing = Pacing(self._hub)
+        self.held_until = -math.inf  # while a due announcement waits for downloads
         self._inbox = Submissions()
         self._screening = Screening()
         self._started = hub.now()
@@ -130,7 +133,10 @@ class QuorumRounds(RoundPolicy):
             awaited = self._awaited if found.complete and member.island not in self._awaited else []
             return Pending("quorum", awaited, found.upload.missing() if found.upload else []).to_json()
         if record := self._run.receipts.consumer(member.island, number):
-            return Consumed(record.slot, record.participants, describe_outliers(record.outliers)).to_json()
+            reason = describe_outliers(record.outliers)
+            return Consumed(
+                record.slot, record.participants, reason, record.discount_of(member.island)
+            ).to_json()
         if (presumed := self._presumed.get((member.island, number))) is not None:
             return Consumed(presumed, (member.island,), "").to_json()
         if any(slot.numbers.get(member.island) == number for slot in self._run.open.values()):
@@ -184,6 +190,7 @@ class QuorumRounds(RoundPolicy):
         Without that limit, an island whose work is not being merged would use up the run's steps.
         """
         if record.status == "committed":
+            self.pacing.committed(record)
             for island, entry in self._membership.members.items():
                 if island not in record.participants and entry.limit is None:
                     entry.limit = entry.step + self._run.clock.every(record.slot)
@@ -191,6 +198,7 @@ class QuorumRounds(RoundPolicy):
     def resume(self, records: Collection[SlotRecord] = ()) -> None:
         """Restart the schedule from a stored or adopted state. ``records`` adds to the hub's receipts."""
         self.announced = []
+        self.pacing = Pacing(self._hub)
         for record in records:
             self._run.receipts.add(record)
 
@@ -212,6 +220,7 @@ class QuorumRounds(RoundPolicy):
         if deadline is None or deadline > self._hub.now():
             return None
         oldest = self.announced.pop(0)
+        self.pacing.passed("upload", oldest.slot, self._uploading(oldest.slot))
         return self._close(oldest.slot)
 
     def _is_held_up(self, round_: Round) -> bool:
@@ -271,6 +280,14 @@ class QuorumRounds(RoundPolicy):
                 limit = rescue_until if self._is_expiring(each) else quorum_at + options.grace * longest_s
                 limit = math.inf if self._is_final(slot) else limit
                 yield each.wait_until(hub.now(), limit, max(longest_s, hub.timeouts.lease_s))
+        if options.grace:
+            yield self.pacing.wait_until("upload", slot, self._uploading(slot))
+
+    def _uploading(self, slot: int) -> list[MemberEntry]:
+        """List the islands whose usable delta for a slot is on its way."""
+        waiting = self.submissions(slot).items()
+        senders = {member for member, each in waiting if not each.complete and self._is_usable(each.header)}
+        return [entry for entry in self._membership.alive() if entry.member in senders]
 
     def _is_expiring(self, submission: Submission) -> bool:
         """Whether another merge would make this delta too stale, or the one that accumulates during its upload."""
@@ -317,6 +334,13 @@ class QuorumRounds(RoundPolicy):
             is_fragment_busy = any((slot - other) % clock.fragments == 0 for other in busy)
             if slot >= due or is_fragment_busy:
                 return
+            lagging = self.pacing.lagging(clock.fragment_of(slot))
+            # A tape fixes the slots, and after the last step the islands would wait idly.
+            is_paced = self._script is None and due < clock.slots
+            self.held_until = self.pacing.wait_until("download", slot, lagging) if is_paced else -math.inf
+            if self._hub.now() < self.held_until:
+                return
+            self.pacing.passed("download", slot, lagging)
             self.announced.append(Round(slot, self._hub.now()))
 
     def _is_stalled(self, members: list[MemberEntry]) -> bool:
@@ -367,6 +391,8 @@ class QuorumRounds(RoundPolicy):
         complete = self._complete(round_.slot)
         if self._script is not None:
             return len(complete) == len(self._script[round_.slot])
+        if not complete:
+            return False
         outliers, deferred = self._screen(round_.slot)
         is_overdue = self._hub.now() - round_.began >= self._hub.timeouts.wait_s
         if is_overdue or not self._missing(round_.slot):
@@ -417,8 +443,7 @@ class QuorumRounds(RoundPolicy):
                 if member not in outliers:
                     self._screening.merged(member, each.header)
                 slot.uploads[member] = each.upload
-                discount = self._options.staleness_discount * self._staleness(each.header)
-                slot.factors[member.island] = 1 / (1 + discount)
+                slot.factors[member.island] = self._options.discount(self._staleness(each.header))
         headers = slot.by_island()
         asked = {name: changes for header in headers.values() for name, changes in header.asked.items()}
         dropped = tuple(island for island in headers if island not in slot.factors)

@@ -59,6 +59,7 @@ class HubRun:
         self.receipts = ReceiptLog()
         self.requests = AmendmentQueue(store)
         self.payloads: dict[int, torch.Tensor] = {}
+        self._clock: tuple[object, SlotClock] | None = None
         self._disk = disk
         self._offloader = Offloader(store.offload)
         self._now = now
@@ -70,6 +71,14 @@ class HubRun:
     @property
     def clock(self) -> SlotClock:
         """The run's clock. A higher token budget that no slot has adopted yet applies only after the last slot."""
+        # Scheduling a slot reads the clock hundreds of times, and only a new spec, state or slot changes it.
+        state = self.state
+        key = self.spec, state and (state.slot, [held.amendments for held in state.states])
+        if self._clock is None or self._clock[0] != key:
+            self._clock = key, self._current_clock()
+        return self._clock[1]
+
+    def _current_clock(self) -> SlotClock:
         assert self.spec is not None
         clock = self.spec.clock()
         amendments = self.amendments

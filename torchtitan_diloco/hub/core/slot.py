@@ -160,6 +160,7 @@ class OpenSlot:
             present=present,
             numbers=self.numbers,
             norms=self.norms(),
+            factors=self.factors,
             discounts=discounts if job.merger.weight == "adaptive" and min(discounts) < 1 else (),
             **settled(self.participants, self.by_island()),
         )

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from torchtitan_diloco.config.schema.diloco import SyncerConfig
+from torchtitan_diloco.outer.stretch import MAX_STRETCH
 from torchtitan_diloco.runtime import time
 
 HOUR_S = 3600.0
@@ -19,6 +21,7 @@ class Timeouts:
         wait_s: Time from a slot's first header until it proceeds without the missing ones.
         windows: Minimum wait, in measured sync intervals of the slowest awaited island; 0 sets no minimum.
         resume_together: All islands are starting now, so a stored run waits for them as a new run does.
+        max_stretch: The factor by which slow links may lengthen a decoupled run's sync interval; see ``pacing``.
     """
 
     lease_s: float = 5.0
@@ -26,6 +29,19 @@ class Timeouts:
     wait_s: float = HOUR_S
     windows: float = 0.0
     resume_together: bool = False
+    max_stretch: float = MAX_STRETCH
+
+    @classmethod
+    def of(cls, config: SyncerConfig, resume_together: bool = False) -> "Timeouts":
+        """Take the settings of [hub]."""
+        return cls(
+            config.heartbeat_timeout_s,
+            config.hang_timeout_s,
+            HOUR_S if config.wait_s is None else config.wait_s,
+            WINDOWS if config.wait_s is None else 0.0,
+            resume_together,
+            config.max_stretch,
+        )
 
     def header_timeout_s(self, window_s: float) -> float:
         """Return the header timeout, given the sync interval of the slowest awaited island."""

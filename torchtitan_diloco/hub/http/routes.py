@@ -328,9 +328,15 @@ class Service:
         return JSONResponse(reply | {"at": {name: place for name, place in places.items() if place}})
 
     async def _tensor(self, request: Request) -> Response:
-        member_of(request)
+        member = member_of(request)
         tensor = self.hub.handshake.snapshots.tensor(request.path_params["key"], request.path_params["name"])
-        return await serve_chunk(request, here(tensor).view(torch.uint8))
+        return await self._serve_paced(request, member, here(tensor).view(torch.uint8))
+
+    async def _serve_paced(self, request: Request, member: Member, data: torch.Tensor) -> Response:
+        """Serve a chunk that counts towards the island's download rate."""
+        chunk = await serve_chunk(request, data)
+        self.hub.membership.transferred(member, "download", int(chunk.headers["content-length"]))
+        return chunk
 
     async def _upload_state(self, request: Request) -> Response:
         await take_chunk(request, lambda: self.hub.bring(member_of(request), request.path_params["name"]))
@@ -353,8 +359,10 @@ class Service:
         return shared_json(request, {"entries": None if found is None else entries})
 
     async def _logged_result(self, request: Request) -> Response:
-        member_of(request)
-        return await serve_chunk(request, here(self.hub.run.log.payload(request.path_params["key"])))
+        member = member_of(request)
+        return await self._serve_paced(
+            request, member, here(self.hub.run.log.payload(request.path_params["key"]))
+        )
 
     # ---- slots -----------------------------------------------------------------------------------------------------
 
@@ -379,6 +387,7 @@ class Service:
     async def _upload(self, request: Request) -> Response:
         where = partial(self.hub.upload, member_of(request), number_of(request), query(request, "of"))
         upload = await take_chunk(request, where)
+        self.hub.membership.transferred(member_of(request), "upload", int(request.headers["content-length"]))
         if upload.complete and self.hub.policy.arrived():
             await self._advance()
         return JSONResponse({})

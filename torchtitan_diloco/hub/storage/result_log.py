@@ -37,6 +37,15 @@ class LogEntry:
     on_disk: bool = False
 
 
+def outweighs(entries: list[LogEntry], state: OuterState) -> bool:
+    """Whether the entries have more bytes than the state. Whatever a log of the default size would hold does not."""
+    if len(entries) <= len(state.fragments):
+        return False
+    default_bytes = STATE_BYTES * sum(fragment.numel for fragment in state.fragments)
+    state_bytes = sum(tensor.nbytes for tensor in state.tensors().values())
+    return sum(entry.record.nbytes for entry in entries) > max(default_bytes, state_bytes)
+
+
 class ResultLog:
     """Keeps results in ``folder``, up to ``size`` times the size of the outer state.
 

@@ -26,6 +26,7 @@ METRICS = {
     "steps_trained": ("trained_steps", "Inner steps made, with repeated ones and without skipped ones"),
     "tokens_trained": ("trained_tokens", "Tokens of those steps"),
     "tokens_merged": ("merged_tokens", "Trained tokens that have reached the model"),
+    "tokens_useful": ("useful_tokens", "Merged tokens, weighted by their staleness discount"),
     "tokens_pending": ("pending_tokens", "Trained tokens that can still reach the model"),
     "tokens_per_s": ("tokens_per_second", "Throughput in the latest logging interval"),
     "mfu": ("mfu_ratio", "Model FLOPs utilization"),

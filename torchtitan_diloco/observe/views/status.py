@@ -155,6 +155,8 @@ def headline(status: Row, *, with_progress: bool = True) -> str:
     unseen = len(unseen_islands(status))
     islands = f"{len(status['islands']) - retired - unseen} {'visible ' if unseen else ''}islands"
     ending = "finished" if with_progress else ""
+    useful = status.get("tokens_useful")
+    beside = "" if useful in (None, status.get("tokens_merged")) else f" ({useful:,} useful)"
     parts = [
         status["method"],
         ending if status.get("finished") else f"{running} of {islands} running",
@@ -162,8 +164,8 @@ def headline(status: Row, *, with_progress: bool = True) -> str:
         "" if status["last_slot"] is None else f"slot {status['last_slot']:,}",
         f"{status['tokens']:,} tokens"
         if status.get("tokens_trained") is None
-        else "{tokens_trained:,} tokens trained, {tokens_merged:,} merged, {tokens_lost:,} lost".format_map(
-            status
+        else "{tokens_trained:,} tokens trained, {tokens_merged:,} merged{beside}, {tokens_lost:,} lost".format_map(
+            {**status, "beside": beside}
         ),
         budget.progress_text(status) if with_progress else "",
         "" if (step := status.get("rolled_back_to")) is None else f"last rolled back to step {step:,}",

@@ -22,6 +22,7 @@ COLUMNS = (
     Column("steps_trained", "steps made", count),
     Column("tokens_trained", "trained", count),
     Column("tokens_merged", "merged", count),
+    Column("tokens_useful", "useful", count),
     Column("tokens_pending", "pending", count),
     Column("tokens_lost", "lost", count),
 )
@@ -91,6 +92,7 @@ def token_fields(*accounts: TokenCounts | None) -> dict[str, Any]:
         "steps_trained": counts.steps,
         "tokens_trained": counts.trained,
         "tokens_merged": counts.merged,
+        "tokens_useful": counts.useful,
         "tokens_pending": counts.pending,
         "tokens_lost": counts.total_lost,
         "tokens_lost_by_cause": counts.lost,

@@ -169,7 +169,9 @@ class Gateway:
             if not self.transport.is_cut_off:
                 encoding = {sent.header.slot for sent in self._sent.values() if not sent.submitted.done()}
                 every = self.loop.clock.every(self.outer.slot)
-                self._uplink.sample(encoding | self.transport.uploading(), self._step_time.seconds, every)
+                unfinished = encoding | self.transport.uploading()
+                is_stale = any(s.header.version < self.outer.states[i].version for i, s in self._sent.items())
+                self._uplink.sample(unfinished, self._step_time.seconds, every, is_stale)
         self._stepped = now
 
     def end_turn(self, stall_s: float) -> None:
@@ -533,7 +535,8 @@ class Gateway:
         state = replayed.after.states[index]
         own = None
         if setup.island in replayed.takers and index in self._sent:
-            sent = self._settle(index, outcome)
+            staleness = replayed.before.states[index].version - self._sent[index].header.version
+            sent = self._settle(index, replace(outcome, discount=self.options.discount(max(0, staleness))))
             self._forecast.merged(index, state.version)
             own = sent.report
             withheld = sent.withheld
@@ -578,7 +581,11 @@ class Gateway:
         self.session.wire.settle(index, outcome.slot, committed=counted, counted=counted)
         header = sent.header
         state = self.outer.states[index]
-        self.loop.token_account.settle(index, header.slot, counted, state.version, state.lineage)
+        self.loop.token_account.settle(
+            index, header.slot, counted, state.version, state.lineage, outcome.discount
+        )
+        if counted:
+            self._uplink.discounted(outcome.discount, len(self.loop.fragments))
         self.session.guard.settle(index, outcome, sent.report, sent.resets)
         if counted and state.version - header.version <= ON_TIME:
             self._uplink.merged_on_time()

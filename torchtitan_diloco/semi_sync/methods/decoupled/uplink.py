@@ -1,13 +1,18 @@
-"""Watch a decoupled island's uploads: estimate their duration, and raise an alert if the link cannot keep up."""
+"""Watch a decoupled island's uploads: estimate their duration, and raise alerts if they are slow or stale."""
 
 from collections.abc import Collection
 
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.runtime import time
 
 # An upload is slow if it exceeds both.
 SLOW_INTERVALS = 2
 SLOW_S = 10.0
 RECOVERED = 8  # late but merged deltas, after which a dropped one was an outage and not a slow link
+LOW_DISCOUNT = 0.3  # by default, that of a delta which has missed three merges
+# Staleness is lasting once it exceeds both. An outage leaves two stale deltas of each fragment.
+STALE_MERGES = 2  # per fragment
+STALE_S = 600.0
 SMOOTHING = 0.1
 REMEDY = "check the link, raise semi_sync.sync_every or choose a smaller semi_sync.codec.wire"
 
@@ -22,14 +27,22 @@ class Uplink:
         self._busy_s = 0.0
         self._alerted = False
         self._owed = 0  # merges until the alert about a dropped delta ends
+        self._stale = 0  # merges in a row with a low discount
+        self._stale_since = 0.0
+        self._is_lastingly_stale = False
         self.upload_s = 0.0
         """The time that the link needs per fragment."""
 
     def begin(self, number: int) -> None:
         self._elapsed_s[number] = 0.0
 
-    def sample(self, unfinished: Collection[int], step_s: float, sync_every: int) -> None:
-        """Add a step during which the hub was reachable, and after which these uploads are still under way."""
+    def sample(
+        self, unfinished: Collection[int], step_s: float, sync_every: int, is_stale: bool = True
+    ) -> None:
+        """Add a step during which the hub was reachable, and after which these uploads are still under way.
+
+        A slow upload is harmless unless a delta ``is_stale``, because the hub may have waited for it.
+        """
         if not self._elapsed_s:
             return
         self._busy_s += step_s
@@ -40,11 +53,22 @@ class Uplink:
             weight = SMOOTHING if self.upload_s else 1.0  # the first sample starts the average
             self.upload_s += weight * (self._busy_s / finished - self.upload_s)
             self._busy_s = 0.0
-        if longest_s > max(SLOW_S, SLOW_INTERVALS * sync_every * step_s):
+        if is_stale and longest_s > max(SLOW_S, SLOW_INTERVALS * sync_every * step_s):
             self._alert(
                 f"an upload to {self._address} takes more than {SLOW_INTERVALS} sync intervals ({longest_s:.0f} s), so "
                 f"its updates are stale; {REMEDY}"
             )
+
+    def discounted(self, discount: float, fragments: int) -> None:
+        """Add a merged delta, which has kept this share of its weight."""
+        if not self._stale:
+            self._stale_since = time.monotonic()
+        self._stale = self._stale + 1 if discount < LOW_DISCOUNT else 0
+        is_lasting = self._stale > STALE_MERGES * fragments and time.monotonic() - self._stale_since > STALE_S
+        if is_lasting != self._is_lastingly_stale:
+            self._is_lastingly_stale = is_lasting
+            text = f"its updates reach {self._address} so late that they keep {discount:.0%} of their weight; {REMEDY}"
+            self._trace.alert("stale", text if is_lasting else "")
 
     def dropped(self) -> None:
         self._owed = RECOVERED

@@ -1,0 +1,117 @@
+"""Pace a decoupled run to its islands' links, so that a slow link makes merges rarer instead of making deltas stale.
+
+One rule serves both directions: a slot waits for an island whose bytes are late and still moving, until it is
+``hub.max_stretch`` times the usual time behind the previous slot. Late uploads delay the slot's merge. Late downloads delay
+its announcement, because an island cannot send a fresh delta without the fragment's previous result.
+"""
+
+import math
+
+from torchtitan_diloco.hub.core.membership import Direction, MemberEntry, Phase
+from torchtitan_diloco.hub.core.policy import HubContext
+from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.outer.stretch import GAIN, longest_gap
+
+MEASURE_S = 600.0
+"""The shortest time over which the rate of an overdue island is measured."""
+TOO_SLOW = 0.9
+"""A link raises the alert below this share of the needed rate. At the limit, even a fast link carries only that rate."""
+
+
+class Pacing:
+    """Decides how long slots wait for links. It stores nothing, and is used on the hub's event loop."""
+
+    def __init__(self, hub: HubContext) -> None:
+        self._hub = hub
+        self._results: dict[int, SlotRecord] = {}  # the latest of each fragment
+        self._passed_at = {"download": -math.inf, "upload": -math.inf}  # the latest announcement and merge
+
+    def committed(self, record: SlotRecord) -> None:
+        self._results[self._hub.run.clock.fragment_of(record.slot)] = record
+
+    def lagging(self, fragment: int) -> list[MemberEntry]:
+        """List the members and joiners that lack a fragment's latest result, and are not gaining on the hub."""
+        if (result := self._results.get(fragment)) is None:
+            return []
+        membership = self._hub.membership
+        # A stopping island has work but no step time, and wants no more results.
+        followers = [entry for entry in membership.alive() if entry.step_s or not entry.has_work]
+        return [
+            entry
+            for entry in (*followers, *membership.alive(Phase.JOINING))
+            if entry.slot <= result.slot and entry.flows["download"].since_slot < GAIN * result.nbytes
+        ]
+
+    def wait_until(self, direction: Direction, slot: int, late: list[MemberEntry]) -> float:
+        """Return the time until which a slot waits for the transfers of the ``late`` islands."""
+        if self._hub.timeouts.max_stretch <= 1 or not self._moving(direction, slot, late):
+            return -math.inf
+        return self._passed_at[direction] + self._gap_s(slot)
+
+    def passed(self, direction: Direction, slot: int, late: list[MemberEntry]) -> None:
+        """Record that a slot has stopped waiting, and measure the links of the islands that are still ``late``."""
+        self._passed_at[direction] = self._hub.now()
+        for entry in self._hub.membership.all():
+            entry.flows[direction].since_slot = 0
+        for entry in self._moving(direction, slot, late):
+            self._measure(entry, direction, slot)
+
+    def alert(self) -> str:
+        """Describe the links that are too slow even for the longest interval; "" if there are none."""
+        membership = self._hub.membership
+        entries = (*membership.alive(), *membership.alive(Phase.JOINING))
+        flows = (flow for entry in entries for flow in entry.flows.values())
+        found = [flow.shortfall for flow in flows if flow.shortfall and self._hub.now() < flow.overdue_until]
+        if not found:
+            return ""
+        return (
+            f"{'; '.join(found)}. A site that falls behind adds little to the model; check its link and the hub's, "
+            "raise semi_sync.sync_every or hub.max_stretch, or stop the site"
+        )
+
+    def _moving(self, direction: Direction, slot: int, late: list[MemberEntry]) -> list[MemberEntry]:
+        """Leave out stalled transfers, and spools, whose delay is the mirror's period and not a lack of bandwidth."""
+        if not late or not (interval_s := self._interval_s(slot)):
+            return []
+        since = self._hub.now() - max(interval_s, self._gap_s(slot))
+        return [entry for entry in late if entry.lease_s is None and entry.flows[direction].moved_at > since]
+
+    def _interval_s(self, slot: int) -> float:
+        """Return the time of ``sync_every`` steps of the fastest island, or 0 if none is training."""
+        times = [entry.step_s for entry in self._hub.membership.alive() if entry.step_s]
+        return self._hub.run.clock.every(slot) * min(times, default=0.0)
+
+    def _share(self, slot: int) -> float:
+        assert self._hub.run.spec is not None
+        sizes = self._hub.run.spec.sizes
+        return sizes[slot % len(sizes)] / sum(sizes)
+
+    def _gap_s(self, slot: int) -> float:
+        return self._interval_s(slot) * longest_gap(self._hub.timeouts.max_stretch, self._share(slot))
+
+    def _measure(self, entry: MemberEntry, direction: Direction, slot: int) -> None:
+        """Judge an island's rate once it has been overdue for a whole stretched interval, and for ``MEASURE_S``."""
+        now = self._hub.now()
+        flow = entry.flows[direction]
+        period_s = self._gap_s(slot) / self._share(slot)
+        if now >= flow.overdue_until:
+            flow.measure_from(now, shortfall="")
+        flow.overdue_until = now + 2 * period_s
+        if now - flow.measured_at < max(MEASURE_S, period_s):
+            return
+        run = self._hub.run
+        nbytes = (
+            run.nbytes(slot) if direction == "upload" else self._results[run.clock.fragment_of(slot)].nbytes
+        )
+        rate = flow.since_measured / (now - flow.measured_at)
+        needed = nbytes / self._gap_s(slot)
+        unstretched = needed * period_s / self._interval_s(slot)
+        text = (
+            f"island {entry.member.island} {direction}s {_mbit(rate)}, but needs {_mbit(needed)} at the longest sync "
+            f"interval, and {_mbit(unstretched)} at semi_sync.sync_every"
+        )
+        flow.measure_from(now, shortfall=text if rate < TOO_SLOW * needed else "")
+
+
+def _mbit(bytes_per_s: float) -> str:
+    return f"{float(f'{bytes_per_s * 8e-6:.3g}'):g} Mbit/s"
