@@ -52,7 +52,7 @@ from harness.guarded_runs import (
     run,
     times,
 )
-from harness.virtual_hub import VirtualRun
+from harness.virtual_run import VirtualRun
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.replica import Replica

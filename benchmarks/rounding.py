@@ -20,9 +20,9 @@ from unittest import mock
 import torch
 
 from benchmarks.quality_study.arms import recipe_settings
-from benchmarks.quality_study.settings import Settings, section
 from benchmarks.quality_study.training import train
 from benchmarks.quality_study.workload import Characters
+from harness.settings import Settings, section
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.net.hub_messages import HUB
 from torchtitan_diloco.outer.fragments import Fragment

@@ -62,6 +62,13 @@ class ProcessClock(VirtualClock):
             if waiter.task and waiter.task.process is process:
                 waiter.until = self.now
 
+    def close(self):
+        """End all tasks."""
+        while self._waiters:
+            if (task := self._waiters.pop().task) is not None:
+                task.process = SimpleNamespace(killed=True)
+                task.switch()
+
     def run(self, seconds, ready=bool):
         self._waiters.append(Waiter(self.now + seconds, ready, None))
         while (task := self._next().task) is not None:

@@ -17,12 +17,11 @@ from unittest import mock
 import torch
 from torch import nn
 
-from benchmarks.quality_study.islands import semi_sync_config
-from benchmarks.quality_study.model import MAX_GRAD_NORM, Replicas, initial_weights
-from benchmarks.quality_study.text import KJV, Domain, read_domain
+from harness.character_model import MAX_GRAD_NORM, Replicas, initial_weights
+from harness.character_text import KJV, Domain, read_domain
 from harness.events import events
-from harness.sites import Site, virtual_network
-from harness.virtual_hub import setup_of
+from harness.settings import semi_sync_config
+from harness.sites import Site, setup_of, virtual_network
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.errors import Rejected
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox

@@ -9,13 +9,14 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from benchmarks.speed_up.arms import RECIPE, RECIPE_LINK
 from harness.guarded_runs import Case, Island, Result
+from harness.simulation import RECIPE
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.scenario import build_scenario
 from torchtitan_diloco.sweep.grid import flatten
 
+EXCHANGE_STEPS = 1.0  # of the fastest site, for an upload and a download on 2 Gbit/s
 SETTINGS: dict[str, Any] = dict(flatten(tomllib.loads(RECIPE.read_text())["semi_sync"], ""))
 SYNC_EVERY: int = SETTINGS["sync_every"]
 FRAGMENTS: int = SETTINGS["fragments"]
@@ -37,7 +38,7 @@ def slowdowns() -> dict[str, float]:
 def recipe_case(site: int, steps: int, seed: int, **changes: Any) -> Case:
     """Return a run at a constant learning rate, with ``changes`` to the island at this index of ``slowdowns``."""
     islands = [
-        Island(step_s=slowdown, pass_s=slowdown, transfer_s=RECIPE_LINK.exchange_steps / 2)
+        Island(step_s=slowdown, pass_s=slowdown, transfer_s=EXCHANGE_STEPS / 2)
         for slowdown in slowdowns().values()
     ]
     islands[site] = replace(islands[site], **changes)

@@ -6,20 +6,49 @@ import math
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from harness.virtual_hub import setup_of
 from harness.virtual_network import Killed, Route, VirtualClient, VirtualNetwork
 from torchtitan_diloco import runtime
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
+from torchtitan_diloco.island.parameters import IslandParameters
+from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import make_method
+from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
+from torchtitan_diloco.sweep.grid import flatten
+
+
+def setup_of(
+    config: SemiSyncConfig, steps: int, island: int, replica: Replica, folder: Path | None, **more: Any
+) -> Setup:
+    """Build the setup of a single-rank island of the run named "run". ``more`` must include ``make_transport``."""
+    group, incarnation = IslandGroup(), more.pop("incarnation", "first")
+    budget = {"training.tokens": more["tokens"]} if more.get("tokens") else {}
+    return Setup(
+        config=config,
+        steps=steps,
+        island=island,
+        incarnation=incarnation,
+        started=0.0,
+        run_id="run",
+        group=group,
+        parameters=IslandParameters(replica.model_parts, group),
+        trace=Trace(folder and folder / f"island-{island}", island, incarnation),
+        drain=DrainFlag(),
+        settings={**dict(flatten(asdict(config), "semi_sync.")), "training.steps": steps, **budget},
+        replica=replica,
+        **more,
+    )
 
 
 @contextmanager
@@ -99,8 +128,7 @@ class Site:
             self.config, self.steps, number, learner.replica, self.folder, incarnation=f"job{self.jobs}",
             make_transport=self.make_transport, sync_every=self.island.own_sync_every, **data,
         )  # fmt: skip
-        if hasattr(setup, "request_checkpoint"):  # not in earlier releases
-            setup.request_checkpoint = partial(setattr, self, "_save_requested", True)
+        setup.request_checkpoint = partial(setattr, self, "_save_requested", True)
         setup.settings |= self.settings
         setup.trace.event("start", method=self.config.method)
         self.method = method = make_method(setup)
@@ -145,12 +173,7 @@ class Site:
             trace.event("end", tokens=0)
             return "done"
         trace.event("drain", reason=drain.reason)
-        if hasattr(method, "save_and_leave"):
-            method.save_and_leave(save)
-        else:  # an earlier release
-            method.pause()
-            method.leave("drain")
-            save()
+        method.save_and_leave(save)
         return drain.reason
 
     def _save(self, learner: Any, seconds: float = 0.0) -> None:
@@ -165,3 +188,19 @@ class Site:
         self.network.clock.sleep(seconds, lambda: self._killed or ready())
         if self._killed:
             raise Killed
+
+
+@dataclass
+class LinkedSite(Site):
+    """A site whose jobs use ``link.transport``, and save nothing while ``link.is_full``."""
+
+    link: object = None
+    running: bool = False
+    queued_until: float = 0.0
+
+    def make_transport(self, merge):
+        return self.link.transport(self.island, merge)
+
+    def _save(self, learner, seconds=0.0):
+        if not self.link.is_full:
+            super()._save(learner, seconds)

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from harness.virtual_hub import setup_of
+from harness.sites import setup_of
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,

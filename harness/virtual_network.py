@@ -1,4 +1,8 @@
-"""The production hub and hub client on a virtual clock. Direct calls replace HTTP, and events replace the threads."""
+"""The thin driver, for tests of the protocol and for studies of the loss: the production hub and client without threads.
+
+Direct calls replace HTTP, and timers replace the threads. A delta or a result takes a fixed time, a join takes none, and the
+hub does not pace itself, as with ``hub.max_stretch = 1``. Figures on links and queues need ``simulation``.
+"""
 
 import json
 from collections.abc import Callable, Iterable, Sequence
@@ -179,7 +183,7 @@ class VirtualLink:
         self, path: str, data: torch.Tensor, ranges: Iterable[Any], moved: Callable[[int], None], **_: int
     ) -> None:
         kind, name = path.split("/")[1:3]
-        share = self._transfer(path, "up", self._client.route.upload_s) if kind == "slots" else 1.0
+        share = self._transfer(path, "up", self._client.upload_s(int(name))) if kind == "slots" else 1.0
         hub, member, end = self._hub, self._member, int(share * data.nbytes)
         upload = hub.slots.upload(member, int(name)) if kind == "slots" else hub.bring(member, name)
         if end > (start := min(ranges)[0]):
@@ -283,6 +287,9 @@ class VirtualClient(HubTransport):
         self._session._send_heartbeats = lambda: None  # the network calls ``heartbeat``
         self._session._overdue = True  # the first job does not wait for the others
         self._seen, self._failed = -1, False
+
+    def upload_s(self, number: int) -> float:
+        return self.route.upload_s
 
     def wake(self) -> None:
         self._seen = -1

@@ -19,10 +19,10 @@ from benchmarks.quality_study import momentum, rules
 from benchmarks.quality_study.arms import study_arms
 from benchmarks.quality_study.comparison import Arm, Budget, Comparison, Record, require_fair
 from benchmarks.quality_study.report import tuned_table
-from benchmarks.quality_study.text import GCIDE, KJV
 from benchmarks.quality_study.workload import Characters, Size, Workload
 from benchmarks.study import corpus
 from benchmarks.study.tuning import BASE, TUNED, edge_warnings, search_problem
+from harness.character_text import GCIDE, KJV
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import write_json
 

@@ -5,7 +5,7 @@ from functools import partial
 
 from benchmarks.quality_study.comparison import Arm
 from benchmarks.quality_study.search import BETA1, BETA2, ERROR_DECAY, INNER_LR, MOMENTUM, OUTER_LR, Point
-from benchmarks.quality_study.settings import Settings, section
+from harness.settings import Settings, section
 from torchtitan_diloco.config.schema.run import RunConfig
 
 RULES, LR_FACTOR = "semi_sync.merge.rules", "lr_factor"

@@ -15,9 +15,9 @@ import torch
 
 from benchmarks.paired import machine
 from benchmarks.quality_study.search import Point, Position, Refinement, Search
-from benchmarks.quality_study.settings import Settings
 from benchmarks.quality_study.training import Run, train
 from benchmarks.quality_study.workload import Workload
+from harness.settings import Settings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import write_json
 

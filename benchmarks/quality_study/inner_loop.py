@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch.optim._muon import DEFAULT_A, DEFAULT_B, DEFAULT_C, DEFAULT_NS_STEPS, EPS, _adjust_lr
 
-from benchmarks.quality_study.model import Replicas, fast_products
+from harness.character_model import Replicas, fast_products
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.muon import split_group

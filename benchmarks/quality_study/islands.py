@@ -1,15 +1,13 @@
 """The production outer loop of several islands in one process, over a network without delays or faults."""
 
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any
 
 from torch import nn
 
-from benchmarks.quality_study.settings import run_config, section
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.exchange.memory import Delivery, MemoryNet, MemoryTransport
@@ -26,12 +24,6 @@ TIMEOUT_S = 120.0
 _TURN = threading.Lock()
 """Held by the island that is running, because the in-memory network is not thread-safe."""
 _PROGRESS = threading.Condition(_TURN)
-
-
-def semi_sync_config(settings: Mapping[str, Any]) -> SemiSyncConfig:
-    """Validate dotted [semi_sync] keys as the trainer would. Raises UserError."""
-    # The study supplies its own transport; the hub is named because every method accepts it.
-    return run_config({"transport.kind": "hub"} | section("semi_sync", settings)).semi_sync
 
 
 class IncompleteMerge(Exception):

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from benchmarks.quality_study.model import Replicas, fast_products
-from benchmarks.quality_study.settings import run_config
 from benchmarks.quality_study.workload import Workload
 from benchmarks.study.tuning import file_digest
+from harness.character_model import Replicas, fast_products
+from harness.settings import run_config
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape

@@ -3,7 +3,7 @@
 from benchmarks.quality_study.arms import outer_arm
 from benchmarks.quality_study.comparison import Arm
 from benchmarks.quality_study.search import BETA2, INNER_LR
-from benchmarks.quality_study.settings import Settings, section
+from harness.settings import Settings, section
 
 ISLANDS, BASELINE = 8, "Mean"
 _INNER = {INNER_LR: 0.014}

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from benchmarks.quality_study.inner_loop import InnerLoop
 from benchmarks.quality_study.islands import IncompleteMerge, connected
 from benchmarks.quality_study.workload import Workload
-from harness.virtual_hub import VirtualRun
+from harness.virtual_run import VirtualRun
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Rejected, UserError
 

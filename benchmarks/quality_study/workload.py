@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from benchmarks.quality_study.model import HEAD_DIM, Replicas, initial_weights
-from benchmarks.quality_study.settings import run_config
-from benchmarks.quality_study.text import GCIDE, batches, read_domain
+from harness.character_model import HEAD_DIM, Replicas, initial_weights
+from harness.character_text import GCIDE, batches, read_domain
+from harness.settings import run_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 

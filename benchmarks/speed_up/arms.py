@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from benchmarks.quality_study.settings import Settings
 from harness.releases import REPO
+from harness.settings import Settings
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 STEPS = 6000

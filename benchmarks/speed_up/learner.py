@@ -7,10 +7,10 @@ import torch
 from torch import nn
 
 from benchmarks.quality_study.inner_loop import parameter_groups
-from benchmarks.quality_study.model import fast_products, register
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.compiled_step import compiled_step
 from benchmarks.speed_up.workloads import Weights, initial, workload
+from harness.character_model import fast_products, register
 from harness.sites import Site
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.replica import Replica

@@ -22,7 +22,6 @@ import msgspec
 import tomli_w
 from safetensors.torch import load_file
 
-from benchmarks.quality_study.settings import Settings, with_settings
 from benchmarks.speed_up import programs
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.results import Outcome
@@ -30,6 +29,7 @@ from benchmarks.speed_up.workloads import held_out_loss, workload
 from benchmarks.wan import island_environment, write_tokens
 from harness.emulated_wan import Wan, address
 from harness.events import events
+from harness.settings import Settings, with_settings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.observe.tokens import TokenCounts, total

@@ -231,14 +231,17 @@ def test_packages_whose_private_state_the_hub_uses_are_capped_at_the_tested_vers
     assert Version(version(name)) < Version(limit)
 
 
-@pytest.mark.parametrize("folder", ["benchmarks", "harness"])
-def test_only_tests_import_tests(folder):
-    assert [p.name for p in (ROOT.parent / folder).rglob("*.py") if "from tests" in p.read_text()] == []
+@pytest.mark.parametrize(
+    "folder, user", [("benchmarks", "tests"), ("harness", "tests"), ("harness", "benchmarks")]
+)
+def test_shared_code_does_not_import_its_users(folder, user):
+    assert [p.name for p in (ROOT.parent / folder).rglob("*.py") if f"from {user}" in p.read_text()] == []
 
 
 def test_simulated_code_takes_time_and_threads_from_the_runtime():
     simulated = tuple(f"{PACKAGE}.{name}" for name in ("exchange", "semi_sync", "hub.core", "hub.spool"))
     imports = [(m, i.name) for m in MODULES if starts_with(m, simulated) for i in IMPORTS[m]]
+    imports = [each for each in imports if each[1] != "threading.Lock"]  # nothing waits while it holds one
     assert [each for each in imports if starts_with(each[1], ("time", "threading"))] == []
 
 

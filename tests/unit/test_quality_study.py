@@ -12,11 +12,11 @@ from benchmarks.quality_study import report, rules
 from benchmarks.quality_study.__main__ import BASE, TUNED, parse, run
 from benchmarks.quality_study.arms import DECOUPLED, GOSSIP, study_arms
 from benchmarks.quality_study.inner_loop import InnerLoop
-from benchmarks.quality_study.model import Replicas, initial_weights
-from benchmarks.quality_study.settings import section
-from benchmarks.quality_study.text import KJV, VOCABULARY, Domain, batches
 from benchmarks.quality_study.training import train
 from benchmarks.quality_study.workload import Characters, Size
+from harness.character_model import Replicas, initial_weights
+from harness.character_text import KJV, VOCABULARY, Domain, batches
+from harness.settings import section
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.muon import Muon, split_group

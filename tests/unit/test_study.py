@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.quality_study.islands import semi_sync_config
 from benchmarks.study import __main__ as study
 from benchmarks.study import corpus, report, tables, tuning
 from benchmarks.study import runs as stored_runs
 from benchmarks.study.arms import ALONE, VARIANTS
 from benchmarks.study.lockstep import measure_timing
 from harness.event_logs import BYTES, EventLog
-from harness.virtual_hub import VirtualRun
+from harness.settings import semi_sync_config
+from harness.virtual_run import VirtualRun
 from torchtitan_diloco.data.auditing.audit import EpochReport, Report
 from torchtitan_diloco.errors import EXIT_RESUMABLE, UserError
 from torchtitan_diloco.island.replica import Replica

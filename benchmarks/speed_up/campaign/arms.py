@@ -4,7 +4,6 @@ import math
 from dataclasses import dataclass
 from functools import cached_property
 
-from benchmarks.quality_study.settings import Settings
 from benchmarks.speed_up.arms import (
     ADAPTIVE,
     DECOUPLED,
@@ -18,6 +17,7 @@ from benchmarks.speed_up.arms import (
 )
 from benchmarks.speed_up.campaign.calendar import Calendar
 from benchmarks.speed_up.search import OUTER_LADDERS, OUTER_STEP, Search
+from harness.settings import Settings
 
 STEPS_PER_HOUR = 50
 """Of the fastest site, so a job has 1,200 steps."""

@@ -4,8 +4,8 @@ import operator
 
 import pytest
 
+from harness.deployment import STEP_S, VirtualDeployment
 from tests.helpers.liveness.search import searching
-from tests.helpers.liveness.virtual import STEP_S, VirtualDeployment
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.hub_client import spool
 from torchtitan_diloco.hub.watches import Watches

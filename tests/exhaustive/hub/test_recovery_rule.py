@@ -5,8 +5,9 @@ from functools import partial
 
 import pytest
 
+from harness.deployment import STEP_S, VirtualDeployment
+from harness.links import Https, Spool
 from tests.helpers.liveness.search import searching
-from tests.helpers.liveness.virtual import STEP_S, Https, Spool, VirtualDeployment
 from torchtitan_diloco.exchange.hub_client.spool import STAGING, SpoolLink
 from torchtitan_diloco.hub.watches import Watches
 from torchtitan_diloco.observe.reading import NEVER_MERGED, UNMERGED

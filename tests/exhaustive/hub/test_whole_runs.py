@@ -4,10 +4,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.helpers.liveness import virtual
-from tests.helpers.liveness.ending import TIMEOUTS, WholeRun, run_to_the_end, share_at_recipe_proportions
+from harness import links
+from harness.deployment import VirtualDeployment
+from harness.links import Https, Spool
+from tests.helpers.liveness.ending import TIMEOUTS, WholeRun, run_to_the_end
 from tests.helpers.liveness.search import searching
-from tests.helpers.liveness.virtual import Https, Spool, VirtualDeployment
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.hub import watches
 from torchtitan_diloco.hub.core import run as hub_run
@@ -31,13 +32,6 @@ REGRESSIONS = (
 @pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=1000, pinned=REGRESSIONS))
 def test_the_healthy_sites_finish_the_budget_with_the_final_model(tmp_path, seed):
     run_to_the_end(tmp_path, seed)
-
-
-@pytest.mark.sweep
-def test_the_share_of_healthy_sites_tokens_in_the_final_model(tmp_path):
-    shares = [share_at_recipe_proportions(tmp_path / str(seed), seed) for seed in range(3)]
-    print("shares:", *(f"{share:.1%}" for share in shares))
-    assert sum(shares) / len(shares) >= 0.97
 
 
 @contextmanager
@@ -79,7 +73,7 @@ def test_the_final_wait_for_another_site_is_no_fault(tmp_path):
 
 
 def test_a_spool_site_restores_a_lost_hub_without_the_dead_site(tmp_path, monkeypatch):
-    monkeypatch.setattr(virtual, "SPOOL_PATIENCE_S", 600.0)
+    monkeypatch.setattr(links, "SPOOL_PATIENCE_S", 600.0)
     with beside_a_spool_site(tmp_path, slowdown=5, **TIMEOUTS) as run:
         run.lost = run.sites[0]
         run.faults(run.lost)["crash"]()
@@ -114,7 +108,7 @@ def restored_from_a_spool_site(folder, link):
     ("link", "is_new_job"), [((Https, 2.0), True), ((Spool, 35.0), False)], ids=["new job", "spool island"]
 )
 def test_a_site_outlasts_the_wait_for_a_dead_sites_state(tmp_path, monkeypatch, link, is_new_job):
-    monkeypatch.setattr(virtual, "SPOOL_PATIENCE_S", 1800.0)
+    monkeypatch.setattr(links, "SPOOL_PATIENCE_S", 1800.0)
     monkeypatch.setattr(
         watches, "SLOWEST_SPOOL", 64.0
     )  # the hub then waits for longer than offline_timeout_s

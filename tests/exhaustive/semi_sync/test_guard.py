@@ -21,8 +21,7 @@ from harness.guarded_runs import (
     run,
     times,
 )
-from harness.sites import virtual_network
-from harness.virtual_hub import setup_of
+from harness.sites import setup_of, virtual_network
 from tests.helpers import event_schema
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from tests.helpers.gossip import config_of, islands_of, run_all

@@ -9,9 +9,9 @@ from functools import partial
 
 import torch
 
-from tests.helpers.leasing_sites import ELASTIC
+from harness.deployment import VirtualDeployment
+from harness.links import Https, Spool
 from tests.helpers.liveness.search import Search, searching
-from tests.helpers.liveness.virtual import Https, Spool, VirtualDeployment
 from torchtitan_diloco.outer.slots import ENDLESS
 
 TIMEOUTS = {"unmerged_timeout_s": 3600.0, "offline_timeout_s": 7200.0}
@@ -19,9 +19,6 @@ FAULTS_S = 6000.0
 """All passing faults lie within this time, so no outage reaches ``offline_timeout_s``."""
 OUTAGES = ("hub crash", "hub freeze", "dead link", "dead link")
 LINKS = ((Https, 2.0), (Https, 20.0), (Spool, 35.0), (Spool, 120.0))
-RECIPE_STEPS_S = (6.8, 21.5, 35.0)
-DAY_S = 86400.0
-QUEUE_S = 600.0  # the shortest delay of a requeue
 
 
 class WholeRun(Search):
@@ -89,12 +86,6 @@ class WholeRun(Search):
                 assert is_same, f"island {site.island.id} has finished with another model"
         self.require_sound_history()
 
-    def share_of_tokens(self):
-        """Return the healthy sites' tokens in the final model, over those that they could have trained by now."""
-        state = self.deployment.state()
-        merged = sum(self.history.tokens_of(site.island.id, state) for site in self.healthy)
-        return merged / sum(self.clock.now / site.step_s for site in self.healthy)
-
 
 def run_to_the_end(folder, seed):
     """Run a seed of about two hours. Its budget may run out during the faults."""
@@ -117,27 +108,3 @@ def run_to_the_end(folder, seed):
         run.inject(3, FAULTS_S if seed % 8 else 1500.0)
         run.clock.run(max(0.0, began + FAULTS_S - run.clock.now))
         run.require_end(20 * FAULTS_S)
-
-
-def share_at_recipe_proportions(folder, seed):
-    """Return `WholeRun.share_of_tokens` of a day at the recipe's speeds, with an outage of 100 minutes and a lost spool site.
-
-    A job that gives up waits for ``QUEUE_S``. The hub's outage and that wait count as time in which a site could train.
-    """
-    rng = random.Random(f"links {seed}")
-    links = [(Https, 20.0), (Https, 20.0)]
-    links.insert(lost := rng.choice([1, 2]), (Spool, 35.0))
-    kind = partial(WholeRun, shape={"sync_every": 12, "fragments": 4, "overlap": 1})
-    options = {"links": links, "slowdown": 10, **TIMEOUTS}
-    with searching(VirtualDeployment, folder, seed, "decoupled", 3, kind, **options) as run:
-        for site, step_s in zip(run.sites, RECIPE_STEPS_S, strict=True):
-            site.step_s = 5 * step_s  # for 12 steps per interval instead of 60
-            site.settings = ELASTIC
-        run.queue_s = QUEUE_S
-        run.set_budget(0.9 * DAY_S)
-        run.lose(run.sites[lost], DAY_S * rng.uniform(0.3, 0.9))
-        run.schedule("hub crash", run.sites[0], DAY_S * rng.uniform(0.1, 0.7), FAULTS_S)
-        for site in run.healthy:
-            run.schedule("dead link", site, DAY_S * rng.uniform(0.1, 0.9), 600.0)
-        run.clock.run(5 * DAY_S, lambda: run.deployment.hub and run.deployment.hub.run.is_done)
-        return run.share_of_tokens()

@@ -8,7 +8,6 @@ import math
 import random
 from collections import Counter
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from functools import partial
 from unittest import mock
 
@@ -16,7 +15,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from harness.sites import Site
+from harness.sites import LinkedSite
 from harness.virtual_feed import LeasedFeed
 from tests.helpers.decoupled import config_of
 from tests.helpers.leasing_sites import ELASTIC, source
@@ -47,28 +46,11 @@ class Marking(LeasedFeed):
         return 1
 
 
-@dataclass
-class LinkedSite(Site):
-    """A site whose jobs use ``link.transport``, and save nothing while ``link.is_full``."""
-
-    link: object = None
-    running: bool = False
-    queued_until: float = 0.0
-
-    def make_transport(self, merge):
-        return self.link.transport(self.island, merge)
-
-    def _save(self, learner, seconds=0.0):
-        if not self.link.is_full:
-            super()._save(learner, seconds)
-
-
 class History:
     """The samples of every merge, by lineage, so that rollbacks and abandoned histories do not count."""
 
     def __init__(self, stack, clock):
         self.parents = {}
-        self.tokens = {}  # like ``parents``, by island
         self.merges = []  # time, fragment and island
         run_job, commit, samples = MergeJob.run, HubRun.commit, {}
 
@@ -84,7 +66,6 @@ class History:
             key = job.fragment, run.state.states[job.fragment].lineage
             deltas = samples.pop(id(job))
             self.parents[key] = parent, sum(deltas)
-            self.tokens[key] = {i: int(d.sum()) for i, d in zip(record.participants, deltas, strict=True)}
             self.merges += [(clock.now, job.fragment, island) for island in record.participants]
             return record
 
@@ -106,10 +87,6 @@ class History:
             counts[index] += self.parents[index, lineage][1]
         return counts
 
-    def tokens_of(self, island, state):
-        """Return how many of an island's samples have entered a state, on average over the fragments."""
-        return sum(self.tokens[key].get(island, 0) for key in self._ancestry(state)) / len(state.states)
-
     def since(self, time):
         return Counter((fragment, island) for at, fragment, island in self.merges if at > time)
 
@@ -117,15 +94,13 @@ class History:
 class Search:
     """One seed. ``log`` lists its settings and faults, for the message of a failure."""
 
-    queue_s = 0.0  # after a job that has not just been restarted
-
-    def __init__(self, deployment, stack, folder, rng: random.Random, method=None, islands=None, shape=None):
+    def __init__(self, deployment, stack, folder, rng: random.Random, method=None, islands=None):
         self.deployment, self.clock, self.folder, self.rng = deployment, deployment.clock, folder, rng
         self.history = History(stack, self.clock)
         islands = islands or rng.choice([1, 2, 2, 3])
         outer = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
         fragments = rng.choice([1, 2, 4])
-        shape = shape or {
+        shape = {
             "sync_every": 4 * rng.choice([1, 2]),
             "fragments": fragments,
             "overlap": rng.choice([0, 1]),
@@ -162,7 +137,7 @@ class Search:
             phase = site.method.setup.drain.phase
             self.stops[phase if phase in (UNMERGED, NEVER_MERGED) else reason] += not self.ended
             self.note(f"island {site.island.id} ended: {reason}")
-            self.clock.sleep(self.deployment.step_s + self.queue_s * (phase != UNMERGED))
+            self.clock.sleep(self.deployment.step_s)
             self.clock.sleep(math.inf, lambda: self.ended or self.clock.now >= site.queued_until)
 
     def note(self, text):

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from harness.virtual_hub import VirtualRun
+from harness.virtual_run import VirtualRun
 from tests.helpers.decoupled import Toy, config_of
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.outer import MergeConfig, MergeGroup, OuterConfig

@@ -5,8 +5,7 @@ from collections import defaultdict
 import pytest
 import torch
 
-from harness.sites import virtual_network
-from harness.virtual_hub import setup_of
+from harness.sites import setup_of, virtual_network
 from tests.helpers.adam_toy import AdamToy, moments_of
 from tests.helpers.counting_sites import Fleet
 from tests.helpers.decoupled import config_of

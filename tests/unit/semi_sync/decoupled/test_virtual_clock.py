@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from harness.virtual_hub import VirtualRun
+from harness.virtual_run import VirtualRun
 from tests.helpers.decoupled import WIDTH, Toy, config_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OuterConfig
@@ -162,9 +162,9 @@ def test_a_slow_link_skips_slots_instead_of_blocking() -> None:
 
 
 def test_a_dropped_delta_is_lost_and_its_samples_are_read_again(tmp_path: Path) -> None:
-    stuck_once = lambda header: 30 if (header.island, header.slot) == (2, 1) else 0.1
+    stuck_once = lambda header: 50 if (header.island, header.slot) == (2, 1) else 0.1
     config = config_of(3, {"max_staleness": 2}, fragments=1)
-    run, toys = simulate(config, 80, [1, 1, 1], tmp_path, upload_s=stuck_once)
+    run, toys = simulate(config, 130, [1, 1, 1], tmp_path, upload_s=stuck_once)
     report = audit_run([tmp_path])
     (epoch,) = report.epochs
     lost_steps = run.islands[2].token_account.counts().lost["stale"] // 30

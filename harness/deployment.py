@@ -1,26 +1,23 @@
 """A deployment on the virtual clock: the production hub, spool reader, spool link and client threads.
 
-Direct calls replace HTTP and the hub's routes, and memory replaces the hub's disk. Spools are real folders.
+Direct calls replace HTTP and the hub's routes, and memory replaces the hub's disk.
+``simulation`` builds one from a run's file.
 """
 
 import errno
 import importlib
 import json
-import os
+import math
 from contextlib import suppress
-from functools import lru_cache, partial
-from pathlib import Path
+from functools import lru_cache
 from types import SimpleNamespace
 from unittest import mock
 
 import torch
 
 from harness.clock import ProcessClock
+from harness.links import Https, Spool, receive
 from harness.virtual_network import MemoryStore, route
-from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.hub_client.http import REQUEST_S
-from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
-from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
@@ -31,9 +28,7 @@ from torchtitan_diloco.hub.storage.result_log import ResultLog
 from torchtitan_diloco.hub.watches import Watches
 from torchtitan_diloco.net import spool_files
 from torchtitan_diloco.net.amendments import Entry
-from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.sites.site_folder import SPOOL_PATIENCE_S
 
 CLIENT = "exchange.hub_client."
 STEP_S = 2.0
@@ -71,16 +66,17 @@ class Disk(MemoryStore):
 
     final = None
 
-    def __init__(self):
+    def __init__(self, log_size):
         super().__init__()
-        self.kept, self.log = [], StoredLog()
+        self.kept = []
+        self.log = StoredLog(size=log_size)
 
     def save(self, run, at_once=False):
         if self.saved and run.state.generation != self.saved.state.generation:
             self.journal, self._members = [], ()
             self.kept = [each for each in self.kept if each.step < run.step]
         self.kept.append(run)
-        self.final = run if getattr(run, "is_final", False) else None  # not in earlier releases
+        self.final = run if run.is_final else None
         super().save(run)
 
     def read_milestone(self, milestone):
@@ -108,190 +104,13 @@ class DirectReader(SpoolReader):
         return SimpleNamespace(json=lambda: json.loads(json.dumps(reply or {})))
 
 
-def receive(hub, member, path, data, start=0):
-    kind, name = path.split("/")[1:3]
-    upload = hub.upload(member, int(name)) if kind == "slots" else hub.bring(member, name)
-    upload.data[start : start + len(data)] = data
-    upload.add(start, start + len(data))
-
-
-class Connection:
-    """Stands in for ``HubLink``."""
-
-    url = "virtual"
-
-    def __init__(self, way, member):
-        self._way, self._member, self._network = way, member, way.deployment
-
-    def _call(self, request):
-        network, way = self._network, self._way
-        if way.outages or network.freezes:
-            network.clock.sleep(REQUEST_S)
-            raise Unreachable("timed out")
-        if network.hub is None:
-            raise Unreachable("connection refused")
-        reply = request(network.hub)
-        if way.flaky and network.rng.random() < 0.3:
-            raise Unreachable("connection reset")
-        return reply
-
-    def beat(self, body):
-        return self.ask("POST", "/beat", body)
-
-    def ask(self, method, path, body=None, *, wait_s=0.0, **query):
-        network, until = self._network, self._network.clock.now + wait_s
-        while True:
-            seen = network.changes
-            reply = self._call(lambda hub: route(hub, self._member, path, body))
-            is_open = reply and reply.get("status") == "open" and not reply["missing"]
-            is_old = reply == {"entries": []} or (path == "/rounds" and reply["open"] == body["open"])
-            if not (is_open or is_old) or network.clock.now >= until:
-                return reply
-            network.clock.sleep(until - network.clock.now, lambda seen=seen: network.changes != seen)
-
-    def _transfer(self, size, moved):
-        for _ in range(pieces := int(self._way.transfer_s // self._network.step_s) + 1):
-            self._network.clock.sleep(self._way.transfer_s / pieces)
-            self._call(lambda hub: None)
-            moved(size // pieces)
-
-    def put(self, path, data, ranges, moved, **query):
-        self._transfer(data.nbytes, moved)
-        self._call(lambda hub: receive(hub, self._member, path, data))
-
-    def get(self, path, into, moved):
-        def read(hub):
-            match path.split("/")[1:]:
-                case ["state", key, name]:
-                    return hub.handshake.snapshots.tensor(key, name)
-                case ["log", key]:
-                    return hub.log.payload(key)
-                case [_, slot, _]:
-                    return hub.payload(self._member, int(slot))
-
-        data = self._call(read)
-        self._transfer(into.nbytes, moved)
-        into.data.copy_(data.view(torch.uint8))
-        into.add(0, into.nbytes)
-
-    def close(self):
-        """Nothing is held open."""
-
-
-class Way:
-    """A site's way to the hub. Each fault is a count of its current causes."""
-
-    outages = flaky = is_full = 0
-    round_trip_s = 0.0
-
-    def __init__(self, deployment, island):
-        self.deployment, self.island = deployment, island
-
-    def begin(self, fault):
-        setattr(self, fault, getattr(self, fault) + 1)
-        return lambda: setattr(self, fault, getattr(self, fault) - 1)
-
-    def faults(self):
-        names = {"dead link": "outages", "flaky link": "flaky", "full disk": "is_full"}
-        return {name: partial(self.begin, fault) for name, fault in names.items()}
-
-    def island_config(self):
-        return IslandConfig(id=self.island, **self.deployment.timeouts)
-
-    def transport(self, island, merge):
-        transport = self._build(island, merge)
-        transport._session._overdue = True  # the first job does not wait for the others
-        return transport
-
-
-class Https(Way):
-    def __init__(self, deployment, island, transfer_s):
-        super().__init__(deployment, island)
-        self.transfer_s, self.round_trip_s = transfer_s, 2 * transfer_s
-
-    def __str__(self):
-        return f"HTTPS with transfers of {self.transfer_s:g} s"
-
-    def _build(self, island, merge):
-        timing = LighthouseConfig(heartbeat_interval_s=self.deployment.lease_s / 4, patience_s=1800.0)
-        transport = HubTransport(island, timing, TransportConfig(urls=["virtual"]), merge)
-        transport.connect = lambda hello: Connection(self, hello.member)
-        return transport
-
-
-class Spool(Way):
-    """Two folders and their mirror. Files and deletions arrive late and out of order, and on a flaky link twice."""
-
-    hub_is_full = 0
-
-    def __init__(self, deployment, island, mirror_s):
-        super().__init__(deployment, island)
-        self.mirror_s, self.round_trip_s = mirror_s, mirror_s + 4 * deployment.poll_s
-        self.site, self.hub = (deployment.folder / f"spool-{island}-{end}" for end in ("site", "hub"))
-        self._moving = set()
-        self._routes = [(self.site, self.hub, "up/run"), (self.hub, self.site, "down/run")]
-        self._routes = [(f"{a}/{name}/", f"{b}/{name}/") for a, b, name in self._routes]
-        for folder in (folder for ends in self._routes for folder in ends):
-            os.makedirs(folder)
-
-    def __str__(self):
-        return f"a spool whose mirror takes {self.mirror_s:g} s there and back"
-
-    def faults(self):
-        return super().faults() | {"full spool at the hub": partial(self.begin, "hub_is_full")}
-
-    def refuses(self, path):
-        """Whether a write fails. On a full disk some succeed, because files are deleted too."""
-        is_full = self.is_full if path.startswith(str(self.site)) else self.hub_is_full
-        return (
-            is_full
-            and path.startswith((str(self.site), str(self.hub)))
-            and self.deployment.rng.random() < 0.7
-        )
-
-    def mirror(self):
-        rng = self.deployment.rng
-        for source, target in () if self.outages else self._routes:
-            there = set(os.listdir(source))
-            for name in sorted(there ^ set(os.listdir(target))):
-                if target + name in self._moving:
-                    continue
-                data = Path(source + name).read_bytes() if name in there else None
-                self._moving.add(target + name)
-                self._after(self.mirror_s / 2 * rng.uniform(0.3, 1), self._deliver, target + name, data)
-                if data is not None and self.flaky and rng.random() < 0.3:
-                    self._after(self.round_trip_s * rng.uniform(1, 3), self._repeat, target + name, data)
-
-    def _after(self, seconds, *call):
-        self.deployment.clock.at(self.deployment.clock.now + seconds, partial(*call))
-
-    def _repeat(self, path, data):
-        if self.flaky:
-            self._write(path, data)
-
-    def _deliver(self, path, data):
-        self._moving.discard(path)
-        if not (self.flaky and self.deployment.rng.random() < 0.5):
-            self._write(path, data)
-
-    def _write(self, path, data):
-        if data is None:
-            Path(path).unlink(missing_ok=True)
-        elif not (self.outages or self.refuses(path)):
-            Path(path).write_bytes(data)
-
-    def _build(self, island, merge):
-        timing = LighthouseConfig(
-            heartbeat_interval_s=self.deployment.lease_s / 4, patience_s=SPOOL_PATIENCE_S
-        )
-        return SpoolTransport(island, timing, TransportConfig(kind="spool", dir=str(self.site)), merge)
-
-
 class VirtualDeployment:
     """``hub`` is None while the hub is down. ``links`` fixes the islands' ways, as (class, seconds).
 
     ``slowdown`` stretches steps, polling and heartbeats, which makes long waits cheap.
     """
+
+    log_size = 1.0
 
     def __init__(
         self, stack, folder, rng, unmerged_timeout_s=0.0, links=None, slowdown=1, offline_timeout_s=None
@@ -302,7 +121,7 @@ class VirtualDeployment:
         self._links = links
         self._slowdown = slowdown
         self.clients, self.spools = [], []
-        self.hub, self.disk = None, Disk()
+        self.hub, self.disk = None, Disk(self.log_size)
         self.changes = self.freezes = self._stops = 0
         self._frozen_s, self._visible, self._job, self._processes = 0.0, None, None, {}
         self._requests = []  # of the operator, who repeats them until the hub is there
@@ -346,12 +165,12 @@ class VirtualDeployment:
             self._readers.append(self._reader(way))
         return way
 
-    def run_job(self, site):
+    def run_job(self, site, seconds=math.inf):
         result = []
 
         def job():
             process = self._processes[site.island.id] = self.clock.new_process()
-            result.append(site.run_job())
+            result.append(site.run_job(seconds))
             self.clock.kill(process)
 
         self.clock.spawn(job)
@@ -391,16 +210,33 @@ class VirtualDeployment:
                 finish(reader.turn())
         self._watches.look({}, (), {})
         hub.tick()
+        self._advance()
+
+    def requested(self, member, path):
+        """Learn that the hub has handled a request. This hub acts only at its ticks, so that requests pile up."""
+
+    def _advance(self):
+        hub = self.hub
         while (job := hub.take_job()) and (job.run() or self.rng.random() < 0.9):
             hub.done(job)
         self._job = job  # this merge lasts until the next tick
-        visible = hub.run.state and hub.run.state.slot, hub.rounds and hub.rounds.announcement()["open"]
+        self._wake_polls()
+
+    def _wake_polls(self):
+        hub = self.hub
+        visible = (
+            hub.run.state and hub.run.state.slot,
+            hub.rounds and [each.slot for each in hub.rounds.announced],
+        )
         self.changes += visible != self._visible
         self._visible = visible
 
-    def _start_hub(self):
+    def _new_hub(self):
         now = lambda: self.clock.now // self.poll_s * self.poll_s - self._frozen_s
-        self.hub = Hub(Timeouts(self.lease_s), self.disk, now, log=self.disk.log, disk=self._policy)
+        return Hub(Timeouts(self.lease_s), self.disk, now, log=self.disk.log, disk=self._policy)
+
+    def _start_hub(self):
+        self.hub = self._new_hub()
         self._watches = Watches(self.hub, None, {}, 0.0)
         self._service = mock.Mock(hub=self.hub, access=Access())
         self._readers = [self._reader(spool) for spool in self.spools]
@@ -426,7 +262,7 @@ class VirtualDeployment:
         return self._stop_hub()
 
     def lose_state(self):
-        self.disk = Disk()
+        self.disk = Disk(self.log_size)
         return self._stop_hub()
 
     def freeze_hub(self):

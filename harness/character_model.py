@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from benchmarks.quality_study.text import VOCABULARY
+from harness.character_text import VOCABULARY
 from torchtitan_diloco.island.bfloat16 import Float32Products, cpu_has_bfloat16
 
 HEAD_DIM = 16

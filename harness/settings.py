@@ -8,6 +8,7 @@ from typing import Any
 import tomli_w
 
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 
 Settings = dict[str, Any]
@@ -36,3 +37,9 @@ def run_config(settings: Mapping[str, Any], base: Mapping[str, Any] | None = Non
 
 def section(name: str, settings: Mapping[str, Any]) -> Settings:
     return {f"{name}.{key}": value for key, value in settings.items()}
+
+
+def semi_sync_config(settings: Mapping[str, Any]) -> SemiSyncConfig:
+    """Validate dotted [semi_sync] keys as the trainer would. Raises UserError."""
+    # The study supplies its own transport; the hub is named because every method accepts it.
+    return run_config({"transport.kind": "hub"} | section("semi_sync", settings)).semi_sync
