@@ -80,14 +80,14 @@ class StreamingLoop(OuterLoop):
         step = self.apply_and_send(step, at_once)
         if self._pace:
             step = self._make_room_for_step(self._pace, step)
+            # The island may have skipped past the end of a token budget before it knew of that end.
+            step = min(step, max(self.setup.trace.step, self.clock.last_step))
         step = self._wait_for_shards(step)
         self.data.weigh(self.live_config.weights(self.next_slot))
         # A spent token budget ends the run, whichever step this island has reached.
         if self.budget and self.complete():
             self._drop_unmerged_steps()
-            # An island that keeps pace may have skipped past the end before it knew of it.
-            trained = min(step, self.setup.trace.step) if self._pace else step
-            step = max(trained, self.clock.last_step)
+            step = max(step, self.clock.last_step)
         self.token_account.publish()
         if self._pace:
             self._pace.begin_step()

@@ -12,9 +12,12 @@ from torchtitan_diloco.config.schema.outer import OuterConfig
 
 FAST_S, EVERY = 4.0, 12
 INTERVAL_S = FAST_S * EVERY
+REGRESSIONS = (
+    7,  # an island skips past the end of the budget, and stops before the last slot
+)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=300))
+@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=300, pinned=REGRESSIONS))
 def test_every_campaign_ends_with_one_model_and_exact_accounts(tmp_path, seed):
     with campaign(tmp_path, seed, kind=PacedCampaign) as run:
         run.search((1, 2, 3))

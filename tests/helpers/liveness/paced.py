@@ -1,5 +1,6 @@
 """Gloo campaigns of sites that keep pace, at speeds that differ and change."""
 
+from collections import Counter
 from dataclasses import replace
 from unittest import mock
 
@@ -7,6 +8,7 @@ from tests.helpers.liveness.campaign import Campaign
 from tests.helpers.liveness.lighthouse import STEP_S
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 SHAPES = ((1, 0), (1, 2), (2, 2), (4, 0), (4, 1), (4, 3))
 """Fragments and overlap."""
@@ -27,8 +29,14 @@ class PacedCampaign(Campaign):
         for _ in range(islands):
             self.add_site()
         self.merged = {}  # by fragment and lineage: the tokens of each participant
+        self.counted = Counter()  # by island; a kill can end a step before the method counts it
+        count = DiLoCo.count
         offered = {}
         offer, commit = GlooTransport.offer, OuterState.commit
+
+        def observe_step(method, step, tokens):
+            self.counted[method.setup.island] += tokens
+            count(method, step, tokens)
 
         def observe_offer(transport, header, *arguments):
             offered[header.island, header.slot] = header.tokens
@@ -39,6 +47,7 @@ class PacedCampaign(Campaign):
             self.merged.setdefault((index, after.lineage), {i: offered[i, slot] for i in participants})
             return after
 
+        stack.enter_context(mock.patch.object(DiLoCo, "count", observe_step))
         stack.enter_context(mock.patch.object(GlooTransport, "offer", observe_offer))
         stack.enter_context(mock.patch.object(OuterState, "commit", observe_commit))
 
@@ -60,7 +69,7 @@ class PacedCampaign(Campaign):
             assert site.step == method.last_step()
             assert method.schedule_step(site.step) >= 0.95 * site.steps
             counts = method.token_account.counts()
-            assert counts.merged + sum(counts.lost.values()) == site.trained
+            assert counts.merged + sum(counts.lost.values()) == counts.trained == self.counted[site.island.id]
             for index, held in enumerate(site.saved_state["fragments"]):
                 lineage, merged = held["lineage"], 0
                 for _ in range(held["version"]):
