@@ -310,9 +310,11 @@ class IslandProcess:
 
     def _train(self, trainer_config: Any, folder: Path, *, follows_run: bool) -> None:
         """Train. With ``follows_run``, start once more if the run refuses the island's choice of held-out samples."""
-        from torchtitan_diloco.data.auditing.ledger import LEDGER, has_joined
+        from torch.distributed.tensor.debug import _clear_sharding_prop_cache
+
+        from torchtitan_diloco.data.auditing.ledger import has_joined
         from torchtitan_diloco.outer.identity import HELD_OUT_FROM
-        from torchtitan_diloco.titan.held_out_loader import with_other_placement
+        from torchtitan_diloco.titan.held_out_loader import record_placement, with_other_placement
 
         other = with_other_placement(trainer_config) if follows_run else None
         try:
@@ -323,8 +325,8 @@ class IslandProcess:
                 raise
         if self._lease is not None:
             say(f'starting again with data.held_out_from = "{other.dataloader.held_out_from}", as in the run')
-            # Later jobs take the placement from the ledger's first line.
-            (folder / LEDGER).write_bytes(b"")
+            record_placement(other)
+        _clear_sharding_prop_cache()  # its entries would give the new model the first trainer's mesh
         gc.collect()  # frees the first trainer's model
         train(other, self._on_built)
 

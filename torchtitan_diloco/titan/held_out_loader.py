@@ -1,6 +1,7 @@
 """TorchTitan's loader interface over a held-out set."""
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
@@ -9,7 +10,7 @@ from typing import Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.data.auditing.ledger import has_joined
+from torchtitan_diloco.data.auditing.ledger import LEDGER, Ledger, has_joined
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches
 from torchtitan_diloco.data.reading.run_sources import Placement, ledger_placement
 from torchtitan_diloco.data.reading.samples import Samples
@@ -79,6 +80,15 @@ def with_other_placement(config: Any) -> Any:
     other = deepcopy(config)  # a trainer changes its configuration
     _place(other, "end" if config.dataloader.held_out_from == "blocks" else "blocks")
     return other
+
+
+def record_placement(config: Any) -> None:
+    """Start the ledger of an island that has never joined anew. Later jobs take the placement from its first line."""
+    folder = Path(config.dump_folder)
+    loader = config.dataloader
+    (folder / LEDGER).write_bytes(b"")
+    with closing(Ledger(folder, config.island.id)) as ledger:
+        ledger.begin({"seed": loader.seed, "sources": {}, "held_out_from": loader.held_out_from}, {})
 
 
 def _place(config: Any, placement: Placement) -> None:

@@ -9,6 +9,8 @@ from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.paced import PacedCampaign
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.status import run_status
 
 FAST_S, EVERY = 4.0, 12
 INTERVAL_S = FAST_S * EVERY
@@ -108,3 +110,24 @@ def test_after_the_end_neither_a_late_site_nor_a_finished_one_waits(tmp_path):
             end = run.start_job(site)
             run.clock.run(run.lighthouse.patience_s / 2)
             assert reason in end[0]
+
+
+@pytest.mark.parametrize(
+    "slowness, settings, island, finding",
+    [
+        (3, {"keep_pace": False}, 0, "because island 1 is slower; set semi_sync.keep_pace = true"),
+        (7, {}, 1, "its step takes 7.0 steps of the fastest island"),
+        (1, {"fragments": 12}, 0, "mostly for transfers"),
+        (3, {}, 0, None),
+    ],
+)
+def test_status_names_the_cause_of_a_lasting_stall(tmp_path, slowness, settings, island, finding):
+    with training(tmp_path, (1, slowness), **settings) as run:
+        for site in run.sites:
+            site.step_s /= 4
+        run.clock.run(4 * INTERVAL_S)
+    found = [text for text in run_status(read_folders(tmp_path))["warnings"] if " waits for " in text]
+    if finding:
+        assert found[0].startswith(f"island {island} waits for") and finding in found[0]
+    else:
+        assert found == []

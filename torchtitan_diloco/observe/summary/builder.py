@@ -27,6 +27,7 @@ from torchtitan_diloco.observe.summary.model import (
     Totals,
 )
 from torchtitan_diloco.observe.summary.series import Series
+from torchtitan_diloco.observe.summary.stalls import StallMeter
 from torchtitan_diloco.observe.tokens import TokenCounts
 from torchtitan_diloco.outer.amendments import SYNC_EVERY
 
@@ -59,6 +60,7 @@ class SummaryBuilder:
         self._unmerged_t = 0.0  # earlier unmerged training is on the timeline
         self._job_end: float | None = None  # the deadline in the latest `start` event
         self._delay = DelayMeter(island)
+        self._stalls = StallMeter(island)
 
     def add(self, events: Iterable[records.Record]) -> None:
         group: Any
@@ -90,6 +92,7 @@ class SummaryBuilder:
             for event in group:
                 handle(event, self._advance(event))
         self._delay.update(self.summary)
+        self.summary.lasting_stall = self._stalls.finding
 
     def _advance(self, event: records.Record) -> float:
         """Move to the event's time, which never decreases, and return it."""
@@ -277,12 +280,13 @@ class SummaryBuilder:
             summary.merge_gaps = [*summary.merge_gaps, t - summary.merge_t][-LATEST:]
         summary.merge_t = t
         self._delay.add(event, t, summary)
+        traits = method_traits(summary.method)
+        if traits.shared_anchor and not traits.hub_clock:
+            self._stalls.add(event, t, summary.fragments)
         totals.rounds += 1
         totals.participants += len(event.participants)
         # A gossip island's event has only its own tokens.
-        own = (
-            event.tokens if method_traits(summary.method).gossip else event.local_steps * summary.step_tokens
-        )
+        own = event.tokens if traits.gossip else event.local_steps * summary.step_tokens
         summary.merges.append(Merge(event.round, event.participants, event.weights))
         summary.merge_tokens[event.round] = event.tokens, own
         if len(summary.merges) > RECENT:
@@ -421,6 +425,7 @@ class SummaryBuilder:
         summary.last_step = event.last_step
         summary.weighting = event.weighting
         self._delay.start(event)
+        self._stalls = StallMeter(self._island)
         self._joined, self._stepped_t, self._booked_s = False, None, 0.0
         self._async_checkpoint = event.async_checkpoint
 

@@ -134,6 +134,7 @@ class Summary(Struct):
         jobs_left: The jobs of its Slurm chain after the latest one; None if unknown.
         unmerged_s: Its training time without a merge, from its `unmerged` event until its work is merged again.
         weighting: The rule by which merges weigh deltas; "" if unknown.
+        lasting_stall: A finding with the cause and the remedy, if the island keeps waiting for its slots.
         sync_delay_s: The median time from sending a fragment to applying its result, over the island's recent merges.
         sync_period_s: The median time between two recent merges of the same fragment.
         run_steps, last_step: The run's ``training.steps``, and the island's own step at that end. None with a token
@@ -221,6 +222,7 @@ class Summary(Struct):
     run_steps: int | None = None
     last_step: int | None = None
     rollback_times: dict[int, float] = {}
+    lasting_stall: str = ""
 
     def delay_share(self) -> float | None:
         """Return the delay as a share of the sync interval. It exceeds 1 if the island misses rounds."""
