@@ -242,6 +242,10 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self._require_state_to_serve()
             self.drain.doing = "membership wait"
             self._continue_after(self.method.join(self.step))
+            if getattr(self.checkpointer, "has_only_final_model", False) and not self._is_complete():
+                raise Resumable(
+                    "the finished run is rolled back; the next job loads this island's last full checkpoint"
+                )
             self._load_step.joined(self.step)
             # If only an exchange or a heal was left, no step follows after which TorchTitan would save.
             if not was_complete and self.step >= self.config.training.steps:
@@ -437,7 +441,10 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if not getattr(self.checkpointer, "has_only_final_model", False):
             return
         if not (self.checkpointer.has_weights and isinstance(self.method, OuterLoop)):
-            raise RunEnded(f"the run is finished, and its model is in the checkpoint of step {self.step}")
+            raise RunEnded(
+                f"the run is finished, and its model is in the checkpoint of step {self.step}; "
+                "checkpoint.load_step goes back to an earlier one"
+            )
 
     def _end_without_training(self, reason: str) -> None:
         """Report the island as done, which ends its Slurm chain, although it has not joined the run."""

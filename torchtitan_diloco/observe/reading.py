@@ -174,6 +174,7 @@ class IslandFigures:
     _gap_s: float = 0.0
     """Seconds between the latest two `inner` events of this incarnation; 0 before there are two."""
     _counted: int = 0
+    _stride: float = 1.0
     """Steps up to here are in `tokens`, or were not trained by this island but adopted from a peer."""
     _step_tokens: int = 0
     _applied: dict[int, int] = field(default_factory=dict)
@@ -218,7 +219,12 @@ class IslandFigures:
                 self.budget = int(event["tokens"]), int(event["merged"])
             elif kind == "drain":
                 # Count the steps since the last `inner` event, which are not logged separately.
-                self._trained_to(int(event.get("step") or 0))
+                step = int(event.get("step") or 0)
+                unlogged = int(
+                    max(0, step - self._counted) / self._stride
+                )  # an island that keeps pace has skipped the rest
+                self._counted = max(self._counted, step - unlogged)
+                self._trained_to(step)
             elif kind == "round":
                 self._round(event)
             elif kind in ("join", "heal"):
@@ -286,6 +292,7 @@ class IslandFigures:
 
     def _round(self, event: Event) -> None:
         self.slot = int(event["round"])
+        self._stride = max(1.0, float(event.get("stride") or 1))
         if str(event.get("incarnation")) in self._inner_since:  # else before the time that is counted
             self.stall_s += float(event.get("stall_s") or 0.0)
         if not event.get("committed"):

@@ -7,6 +7,8 @@ SLOWER = 1.03
 """An island skips steps only if its steps take this many times as long as the fastest's. Less may be noise."""
 LATE_STEPS = 0.25
 """A step still fits before a slot if it ends this many of the fastest island's steps late."""
+IDLE_STRIDES = 32
+"""An island whose step outlasts a sync interval idles for up to this many step times between two steps."""
 
 
 class Pace(NamedTuple):

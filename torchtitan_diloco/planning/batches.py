@@ -53,8 +53,8 @@ class Batch:
 
 
 def _steps(scenario: Scenario, island: Island) -> int:
-    """Return an island's steps per sync interval. If the hub schedules the slots, the fastest island sets its length."""
-    if not scenario.config.semi_sync.traits.hub_clock:
+    """Return an island's steps per sync interval, whose length the fastest island may set."""
+    if not scenario.config.semi_sync.follows_fastest:
         return island.sync_every
     timing = predict(scenario)
     busy = timing.utilizations[scenario.islands.index(island)]
@@ -114,13 +114,13 @@ def recommend_batches(scenario: Scenario) -> list[Batch]:
     """Bring each island's batch close to the largest by gradient accumulation, which needs no more GPU memory."""
     sync, batches = scenario.config.semi_sync, []
     largest = max(island.pace.tokens for island in scenario.islands)
-    least = LEAST_STEPS if sync.traits.hub_clock else max(LEAST_STEPS, fragment_count(sync), sync.overlap + 1)
+    least = LEAST_STEPS if sync.follows_fastest else max(LEAST_STEPS, fragment_count(sync), sync.overlap + 1)
     for number, island in enumerate(scenario.islands if shares(scenario) else ()):
         training, per_pass = island.config.training, sequences_per_pass(island.job)
         now = max(1, round(island.pace.tokens / (per_pass * training.seq_len)))
         passes = _steps(scenario, island) * now
         wanted = max(now, min(round(now * largest / island.pace.tokens), passes // least))
-        every = None if wanted == now or sync.traits.hub_clock else round(passes / wanted)
+        every = None if wanted == now or sync.follows_fastest else round(passes / wanted)
         assumed = None if has_stated_size(island.job) else island.job.nodes * island.job.ranks
         sizes = training.local_batch_size, wanted, wanted * per_pass
         batches.append(Batch(number, *sizes, every, wanted == now, assumed))

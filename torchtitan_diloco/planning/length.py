@@ -33,13 +33,13 @@ def run_steps(scenario: Scenario, timing: Timing) -> float:
 
 def clock_warnings(scenario: Scenario) -> Iterator[str]:
     config = scenario.config
-    if config.semi_sync.traits.hub_clock and config.training.tokens is None:
+    if config.semi_sync.follows_fastest and config.training.tokens is None:
         yield from minor_clock({i: (x.pace.step_s, x.pace.tokens) for i, x in enumerate(scenario.islands)})
 
 
 def estimated_clock_warnings(config: RunConfig, file: Path | None) -> list[str]:
     """Return ``clock_warnings`` from the step times that `plan` assumes; none if a site's speed is unknown."""
-    if config.semi_sync.traits.hub_clock and config.training.tokens is None and config.islands:
+    if config.semi_sync.follows_fastest and config.training.tokens is None and config.islands:
         with suppress(UserError):
             return list(clock_warnings(build_scenario(config, [parse_link("1Gbit")], near=file)))
     return []

@@ -67,7 +67,7 @@ def slots_in_flight(config: RunConfig) -> int:
 def keeps_sent_fragments(config: RunConfig) -> bool:
     """Return whether the ranks of a streaming island hold each fragment in flight as it was sent, to rebase it."""
     sync = config.semi_sync
-    return sync.keeps_overlap and sync.overlap > 0 and not sync.traits.hub_clock
+    return sync.keeps_overlap and sync.trains_during_slots and not sync.traits.hub_clock
 
 
 def shard_size(config: RunConfig, parameters: int, world: int) -> int:

@@ -11,6 +11,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.observe.goodput import Pace
+from torchtitan_diloco.outer.pace import IDLE_STRIDES, LATE_STEPS, stride
 from torchtitan_diloco.planning.fabric import fsdp_bytes
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.model_size import known_shape, parameters_and_flops, tensor_shapes
@@ -46,6 +47,7 @@ class Island:
     pace: Pace
     source: str
     fabric_s: float = 0.0
+    fastest_s: float = math.inf  # the shortest step time among the run's islands
 
     @property
     def is_fabric_bound(self) -> bool:
@@ -67,7 +69,19 @@ class Island:
     @property
     def compute_s(self) -> float:
         """The time of the inner steps of one sync interval."""
-        return self.sync_every * self.pace.step_s
+        steps = self.sync_every / self.stride
+        if not self.config.semi_sync.trains_during_slots:  # only whole steps fit between two syncs
+            steps = math.floor((self.sync_every + LATE_STEPS) / self.stride)
+        # An island whose step outlasts the interval idles most of the time.
+        return (steps if steps >= 1 else self.sync_every / self.stride / IDLE_STRIDES) * self.pace.step_s
+
+    @property
+    def stride(self) -> float:
+        """The run's steps per step of the island, which exceed 1 only with ``semi_sync.keep_pace``."""
+        sync = self.config.semi_sync
+        return (
+            stride(self.pace.step_s, self.fastest_s) if sync.keep_pace and not sync.traits.hub_clock else 1.0
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +147,8 @@ def build_scenario(
         else:
             pace, source = _estimated_pace(job, mfu, fabric_s)
         islands.append(Island(job, link, pace, source, fabric_s))
+    fastest_s = min(island.pace.step_s for island in islands)
+    islands = [replace(island, fastest_s=fastest_s) for island in islands]
     return Scenario(config, parameters, tuple(islands), hub_rate, merge_threads, save_rate)
 
 

@@ -332,7 +332,7 @@ def _stall_s(scenario: Scenario, island: Island, exchange_s: float, slots: int) 
         return exchange_s - min(exchange_s * moved.background / moved.sent, island.compute_s)
     # One wait also advances the other slots in flight.
     waits = slots / resources.slots_in_flight(island.config)
-    return waits * max(0, exchange_s - sync.overlap * island.pace.step_s)
+    return waits * max(0, exchange_s - sync.overlap * island.pace.step_s / island.stride)
 
 
 def _copy_s(scenario: Scenario, island: Island) -> float:

@@ -8,15 +8,15 @@ for the results that are due, nor behind, because it never stays below the step 
 from collections import deque
 from statistics import median_low
 
-from torchtitan_diloco.outer.pace import LATE_STEPS, stride
+import torch
+
+from torchtitan_diloco.outer.pace import IDLE_STRIDES, LATE_STEPS, stride
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.session import Session
 
 TIMED_STEPS = 3
-"""The step time is the median of this many, so that a save or a validation does not change it."""
-IDLE_STRIDES = 32
-"""An island whose step outlasts a sync interval idles for up to this many step times between two steps."""
+"""The step time is the median of this many, so that one slow step does not change it."""
 
 
 class PaceKeeper:
@@ -41,6 +41,10 @@ class PaceKeeper:
 
     def end_step(self, step: int, limit: int) -> int:
         """Return the step that the run has reached during the island's ``step``, skipping no further than ``limit``."""
+        if (
+            torch.accelerator.is_available()
+        ):  # or a step after a send would seem to take only its kernel launches
+            torch.accelerator.current_stream().synchronize()
         if self._has_stepped:  # the first step compiles the model
             # An island that idles takes few steps, so each of them decides.
             self._times.extend([time.monotonic() - self._began] * (TIMED_STEPS if self._idled else 1))

@@ -34,8 +34,7 @@ class StreamingLoop(OuterLoop):
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
         self._pace = PaceKeeper(self.session_calls) if setup.config.keep_pace else None
-        sends_early = setup.config.keep_pace and len(self.fragments) > 1
-        self.rebases = setup.config.keeps_overlap and (setup.config.overlap > 0 or sends_early)
+        self.rebases = setup.config.keeps_overlap and setup.config.trains_during_slots
         """Whether results keep the steps that were trained since their sends."""
         parts = self.data_path, self.data, self.token_account
         self._gateway = StreamingGateway(setup, self.session, *parts) if self.session else None
@@ -58,13 +57,21 @@ class StreamingLoop(OuterLoop):
         self.next_slot += 1
         return True
 
+    def inner_step(self, step: int, train: Callable[[int], None]) -> int:
+        if self._pace:
+            self._pace.begin_step()
+        return super().inner_step(step, train)
+
     def keep_up(self, step: int) -> int:
         """With ``semi_sync.keep_pace``, also skip the steps that the fastest island has made meanwhile."""
         step = super().keep_up(step)
         if self._pace is None:
             return step
-        # The others cannot get far past a slot that this island has yet to send.
-        reached = self._pace.end_step(step, limit=self.clock.due(self.next_slot))
+        # The others cannot get far past a slot that this island has yet to send, except during an outage of the hub.
+        is_outage = any(flight.overdue for flight in self.flights)
+        reached = self._pace.end_step(
+            step, self.clock.last_step if is_outage else self.clock.due(self.next_slot)
+        )
         self.loss_guard.skip(reached - step)
         results = sum(self.is_due(flight, reached) for flight in self.flights)
         if results > max(1, len(self.fragments) / 2):
@@ -89,8 +96,6 @@ class StreamingLoop(OuterLoop):
             self._drop_unmerged_steps()
             step = max(step, self.clock.last_step)
         self.token_account.publish()
-        if self._pace:
-            self._pace.begin_step()
         return step
 
     def _make_room_for_step(self, pace: PaceKeeper, step: int) -> int:

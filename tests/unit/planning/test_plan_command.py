@@ -193,8 +193,14 @@ def test_gateways_are_checked_against_the_sites_ranks(plan):
         plan("--wan 2Gbit,25ms --island.gateways 100", file=LARGE)
 
 
-def test_a_missing_delay_and_a_missed_target_are_stated(plan):
-    found = plan("--wan 100Mbit", file=LARGE)
+def test_a_missing_delay_and_a_missed_target_are_stated(plan, tmp_path):
+    own_interval = (
+        LARGE.read_text()
+        .replace("sync_every = 120", "sync_every = 40")
+        .replace('site = "jupiter"', 'site = "jupiter"\nsemi_sync.sync_every = 126')
+    )
+    (file := tmp_path / "run.toml").write_text(own_interval.replace("keep_pace = true", 'apply = "rebase"'))
+    found = plan("--wan 100Mbit", file=file)
     missed, proposal = found["recommendation"]["notes"]
     assert "0 ms is assumed" in found["warnings"][-1] and "95%" in missed and "[[islands]]" in proposal
 

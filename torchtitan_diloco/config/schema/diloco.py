@@ -309,6 +309,17 @@ class SemiSyncConfig:
         return method_traits(self.method)
 
     @property
+    def follows_fastest(self) -> bool:
+        """Whether the run's steps are those of its fastest island."""
+        return self.keep_pace or self.traits.hub_clock
+
+    @property
+    def trains_during_slots(self) -> bool:
+        """Whether steps can follow a send before its result: in the overlap, or after a slower island's early send."""
+        fragments = len(self.module_fqns_per_fragment or ()) or self.fragments
+        return self.overlap > 0 or (self.keep_pace and fragments > 1)
+
+    @property
     def keeps_overlap(self) -> bool:
         """Whether the steps trained between a send and its result reach the model."""
         if self.traits.hub_clock:

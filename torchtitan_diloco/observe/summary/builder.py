@@ -177,10 +177,15 @@ class SummaryBuilder:
         totals.tokens += last.tokens * (steps + step - counted)
         summary.history.add(replace(totals), self._points, len(batch))
 
+    def _unlogged_tokens(self, step: int) -> int:
+        """Return the tokens from the latest `inner` event to ``step``. For an island that skips steps, it is an estimate."""
+        summary = self.summary
+        return summary.step_tokens * int(max(0, step - summary.totals.step) / max(1.0, summary.stride))
+
     def _trained_to(self, step: int) -> None:
         totals = self.summary.totals
         if step > totals.step:
-            totals.tokens += self.summary.step_tokens * (step - totals.step)
+            totals.tokens += self._unlogged_tokens(step)
             totals.step = step
 
     def _go_back(self, step: int) -> None:
@@ -213,7 +218,7 @@ class SummaryBuilder:
 
     def _validation(self, event: records.Validation, t: float) -> None:
         summary, totals = self.summary, self.summary.totals
-        tokens = totals.tokens + summary.step_tokens * max(0, event.step - totals.step)
+        tokens = totals.tokens + self._unlogged_tokens(event.step)
         slot = summary.merges[-1].slot if summary.merges else None
         summary.held_out_sources = {name: score.loss for name, score in event.sources.items()}
         # Up to 0.6.0, the event's own loss weighed the sources by their sizes.
@@ -283,6 +288,7 @@ class SummaryBuilder:
         traits = method_traits(summary.method)
         if traits.shared_anchor and not traits.hub_clock:
             self._stalls.add(event, t, summary.fragments)
+            summary.stride = event.stride or 0.0
         totals.rounds += 1
         totals.participants += len(event.participants)
         # A gossip island's event has only its own tokens.

@@ -134,6 +134,7 @@ class Summary(Struct):
         jobs_left: The jobs of its Slurm chain after the latest one; None if unknown.
         unmerged_s: Its training time without a merge, from its `unmerged` event until its work is merged again.
         weighting: The rule by which merges weigh deltas; "" if unknown.
+        stride: The run's steps per step of the island with ``semi_sync.keep_pace``, and otherwise 0.
         lasting_stall: A finding with the cause and the remedy, if the island keeps waiting for its slots.
         sync_delay_s: The median time from sending a fragment to applying its result, over the island's recent merges.
         sync_period_s: The median time between two recent merges of the same fragment.
@@ -223,6 +224,7 @@ class Summary(Struct):
     last_step: int | None = None
     rollback_times: dict[int, float] = {}
     lasting_stall: str = ""
+    stride: float = 0.0
 
     def delay_share(self) -> float | None:
         """Return the delay as a share of the sync interval. It exceeds 1 if the island misses rounds."""

@@ -79,7 +79,7 @@ def progress_text(status: Row) -> str:
 
 
 def minor_clock(paces: Mapping[int, tuple[float, int]]) -> Iterator[Finding]:
-    """Warn if the island with the shortest step, which drives a hub's clock, trains fewer tokens than a slower one.
+    """Warn if the island with the shortest step, which sets the run's pace, trains fewer tokens than a slower one.
 
     Args:
         paces: Island -> seconds and tokens of a step.
@@ -106,5 +106,6 @@ def budget_warnings(run: Run) -> Iterator[str]:
             continue
         if one.budget and one.configured_budget and one.configured_budget != one.budget[0]:
             yield f"island {island}: {other_budget(one.configured_budget, one.budget[0])}"
-    if method_traits(run.method).hub_clock and not any(one.budget for one in summaries.values()):
+    follows_fastest = method_traits(run.method).hub_clock or any(one.stride for one in summaries.values())
+    if follows_fastest and not any(one.budget for one in summaries.values()):
         yield from minor_clock({i: (one.step_s, one.step_tokens) for i, one in summaries.items()})

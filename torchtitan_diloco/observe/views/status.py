@@ -144,6 +144,7 @@ def _notes(run: Run, recent: RecentMerges) -> list[str]:
         if damaged := report.summary.damaged_lines:
             found.append(f"island {island}: skipped {damaged} damaged line(s) of events.jsonl")
     found += dict.fromkeys(warning for one in summaries.values() for warning in one.branch_warnings)
+    found += [one.lasting_stall for one in summaries.values() if one.lasting_stall]
     return [*found, *held_out.different_samples(run), *budget.budget_warnings(run), *recent.warnings()]
 
 

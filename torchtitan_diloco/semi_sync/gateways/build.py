@@ -40,7 +40,7 @@ def build_gateways(
     gateways = [0] if setup.gateways == 1 else gateway_ranks(setup.gateways, group.all_gather(node))
     if len(gateways) == 1:
         path = DataPath(setup.parameters)
-        trains_during_exchange = config.overlap or config.traits.hub_clock
+        trains_during_exchange = config.trains_during_slots or config.traits.hub_clock
         if setup.background and group.size > 1 and trains_during_exchange:
             path = BackgroundDataPath(setup.parameters, fragments, RankPool())
         return path, StateStorage(setup.trace.folder), make_wire()
