@@ -21,6 +21,7 @@ from torchtitan_diloco.cli.arguments import (
     shown_as_output,
 )
 from torchtitan_diloco.cli.sources import run_folders
+from torchtitan_diloco.config.schema.diloco import Bos
 from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
 from torchtitan_diloco.data.corpus import first_tokens
 from torchtitan_diloco.data.megatron import read_index
@@ -48,8 +49,9 @@ _FLAGS = Settings(input="--input", output="--output", tokenizer="--tokenizer", s
 class Prepare:
     """Tokenize text and pack it into a corpus folder.
 
-    In a text file, blank lines separate the documents. A JSONL file has one document per line, and a table has one per
-    row. If the input exceeds 16 MiB, a command that was interrupted or has failed resumes when you run it again.
+    In a text file, blank lines separate the documents, unless you give --format file. A JSONL file has one document per
+    line, and a table has one per row. If the input exceeds 16 MiB, a command that was interrupted or has failed resumes
+    when you run it again.
     """
 
     input: Annotated[tuple[str, ...], shown("SOURCE...")]
@@ -67,7 +69,13 @@ class Prepare:
     text_key: Annotated[str, shown("KEY")] = "text"
     """The JSONL key or table column that contains the text."""
     format: Format = "auto"
-    """Format of the input. `auto` detects it for each file, and `lines` reads text with one document per line."""
+    """Format of the input. `auto` detects it for each file. `file` makes each text file one document, and `lines`
+    each line.
+    """
+    bos: Bos = "always"
+    """`always` begins each document with the BOS token that the tokenizer names. `tokenizer` does so only if the tokenizer
+    adds it to a prompt too. Use that for new runs, so that an export keeps the original tokenizer.
+    """
     jobs: Annotated[int | None, shown("N", "one per core")] = None
     """Number of tokenizer processes."""
     max_bad_rows: Annotated[int, shown("N")] = 0
@@ -86,6 +94,7 @@ class Prepare:
                 settings=_FLAGS,
                 jobs=self.jobs,
                 input_format=self.format,
+                bos=self.bos,
                 max_bad_rows=self.max_bad_rows,
                 report=lambda message: print(message, file=sys.stderr),
             )

@@ -9,6 +9,7 @@ from typing import Any
 import tomli
 
 from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.corpus_names import rename_corpora
 from torchtitan_diloco.config.dump import to_toml
 from torchtitan_diloco.config.parsing.deferred import Deferred
 from torchtitan_diloco.config.parsing.expansion import expand_paths
@@ -80,6 +81,7 @@ def load_config(
     layers = loader.layers(loader.picked)
     config = loader.config(layers)
     expansion = expand_paths(config)
+    rename_corpora(config)
     origins = {key: origin(key, layers, str(path)) for key in (*keys(), *(key for key, _ in items(config)))}
     remarks = [*loader.notes, *expansion.notes, *notes(config, origins)]
     return Resolved(config, origins, Path(path), remarks, frozenset(expansion.changed), expansion.written)

@@ -38,6 +38,7 @@ class TokenizerRecord:
     vocab_size: int
     """Largest id plus one."""
     bos_id: int | None
+    """None if the tokenizer names no BOS token, or the documents were prepared without it."""
     eos_id: int
 
 

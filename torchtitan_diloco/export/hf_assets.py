@@ -44,7 +44,7 @@ def write_assets(
         trained = CorpusTokenizer(source)
     except UserError as error:
         return [*notes, f"the tokenizer files are copied as they are: {error}"]
-    write_tokenizer(trained, folder, add_bos)
+    notes += write_tokenizer(trained, folder, add_bos)
     inherited = _token_ids(source, fields)
     for file in (folder / "generation_config.json", *([target] if target.is_file() else [])):
         declared = inherited | read_config(file, SETTING)

@@ -20,8 +20,8 @@ from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, re
 SETTING = "model.hf_assets_path"
 
 
-def write_tokenizer(trained: CorpusTokenizer, folder: Path, add_bos: bool | None) -> None:
-    """Adapt the copy of ``trained`` in ``folder``.
+def write_tokenizer(trained: CorpusTokenizer, folder: Path, add_bos: bool | None) -> list[str]:
+    """Adapt the copy of ``trained`` in ``folder``, and return a note if it now gives other ids.
 
     ``add_bos`` is whether the training documents began with BOS. With None, the tokenizer's post-processor decides.
     """
@@ -55,6 +55,12 @@ def write_tokenizer(trained: CorpusTokenizer, folder: Path, add_bos: bool | None
             if (trained.folder / name).is_file():
                 shutil.copyfile(trained.folder / name, copy / name)
         (copy / EXPORTED_HASH).write_text(exported)
+    if prefix == before:
+        return []
+    return [
+        f"unlike the original, the exported tokenizer begins a text {'with' if prefix else 'without'} BOS, as training "
+        "did. llama.cpp will not recognize it (docs/reference/models.md#exported-tokenizers)"
+    ]
 
 
 def token_ids(

@@ -11,6 +11,11 @@ from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, Opti
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
 from torchtitan_diloco.outer.stretch import MAX_STRETCH
 
+InputFormat = Literal[
+    "auto", "file", "text", "lines", "jsonl", "json", "csv", "tsv", "tsv-unquoted", "parquet", "arrow"
+]
+Bos = Literal["always", "tokenizer"]
+
 
 @dataclass(kw_only=True, slots=True)
 class DataSource:
@@ -18,12 +23,21 @@ class DataSource:
 
     path: str
     """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or Megatron, datatrove or OLMo token files: one file,
-    a folder or a glob pattern (docs/guides/data.md#use-tokenized-files)."""
+    a folder or a glob pattern (docs/guides/data.md#use-tokenized-files). With `prepare_from`, an ending such as
+    ".auto-00000000" follows the tokenizer, `training.seq_len` and this table, so that a change gets its own corpus."""
     weight: float = 1.0
     """Share of the samples, relative to the other sources, whatever their sizes; 0 disables the source."""
     prepare_from: str = ""
     """Text, JSONL or Parquet file, Hugging Face datasets folder or "bundled:kjv", prepared into `path` on first use; "" =
     `path` must exist."""
+    text_key: str = "text"
+    """The JSON key or table column of `prepare_from` that holds the text."""
+    format: InputFormat = "auto"
+    """Format of `prepare_from` (docs/reference/data.md#corpus-inputs). With "file", each text file is one document. "auto"
+    detects the format, and ends a text's documents at blank lines."""
+    bos: Bos = "always"
+    """Whether the documents of `prepare_from` begin with the BOS token that the tokenizer names "always", or only if the
+    "tokenizer" adds it to a prompt too. Use "tokenizer" in new runs, so that an export keeps the original tokenizer."""
     present: str = ""
     """Shards this island may read, for instance "0-31,40"; "" = all. A shard is deferred until an island has it."""
 

@@ -4,6 +4,7 @@ import json
 import os
 from collections.abc import Callable, Iterator
 
+from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.schema.fields import display_name
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.ranges import shards
@@ -16,6 +17,7 @@ Broken = tuple[tuple[str, ...], str]
 def broken_tables(config: RunConfig) -> Iterator[Broken]:
     """Yield each rule violation in an array entry."""
     yield from _present_beyond_the_shards(config)
+    yield from _options_without_input(config)
     yield from _twice("data.sources", "path", [source.path for source in config.data.sources], _place)
     if config.data.sources and not any(source.weight for source in config.data.sources):
         yield (
@@ -43,6 +45,17 @@ def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
     # Two mirrors of one folder would delete each other's files.
     yield from _twice(key, "remote", valid, lambda remote: remote.rstrip("/"))
     yield from _twice(key, "dir", [entry.dir for entry in entries], _place)
+
+
+def _options_without_input(config: RunConfig) -> Iterator[Broken]:
+    default = DataSource(path="")
+    for i, source in enumerate(config.data.sources):
+        for name in ("text_key", "format", "bos"):
+            if not source.prepare_from and getattr(source, name) != getattr(default, name):
+                yield (
+                    (f"data.sources[{i}].{name}",),
+                    "applies only to prepare_from; set that, or remove this key",
+                )
 
 
 def _present_beyond_the_shards(config: RunConfig) -> Iterator[Broken]:

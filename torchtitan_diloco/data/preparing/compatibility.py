@@ -53,7 +53,8 @@ def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str) -
     Hashing is slow, so the hash is cached until the source's size or modification time changes (see ``stamp``).
     """
     if not _is_same_source(manifest, Path(path), prepare_from):
-        made_from = ", ".join(f"{record.name} ({record.bytes} bytes)" for record in manifest.sources)
+        made_from = ", ".join(f"{record.name} ({record.bytes} bytes)" for record in manifest.sources[:3])
+        made_from += ", ..." * (len(manifest.sources) > 3)
         raise UserError(
             f"{Settings().input}: the corpus {path} was made from {made_from}, not from {prepare_from} as it is now; "
             "remove the corpus or give another path"
@@ -68,7 +69,9 @@ def _is_same_source(manifest: Manifest, corpus: Path, prepare_from: str) -> bool
             f"{record.name}/".startswith(f"{name}/") or fnmatchcase(record.name.partition("/")[0], name)
             for record in manifest.sources
         )
-    given = list(named_files([prepare_from], Settings().input, is_prepared=True))
+    given = list(
+        named_files([prepare_from], Settings().input, is_prepared=True, whole=manifest.input_format == "file")
+    )
     sizes = [(name, file.stat().st_size if file.exists() else -1) for name, file in given]
     if sizes != [(record.name, record.bytes) for record in manifest.sources]:
         return False

@@ -104,6 +104,9 @@ class DocumentReader:
     def pieces(self) -> Iterator[str]:
         """Yield the documents, with long ones of a text file in `Unfinished` pieces to bound memory."""
         try:
+            if self.format == "file":
+                yield from parsers.whole_text(self._lines(parsers.PIECE_CHARACTERS))
+                return
             if self.format in ("text", "lines"):
                 lines = self._lines(parsers.PIECE_CHARACTERS)
                 yield from parsers.plain_texts(lines, per_line=self.format == "lines")

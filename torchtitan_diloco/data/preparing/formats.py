@@ -10,11 +10,13 @@ import zlib
 from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO, Literal, cast
+from typing import BinaryIO, cast
 
 import pyarrow as pa
 
-Format = Literal["auto", "text", "lines", "jsonl", "json", "csv", "tsv", "tsv-unquoted", "parquet", "arrow"]
+from torchtitan_diloco.config.schema.diloco import InputFormat
+
+Format = InputFormat
 
 HEAD_BYTES = 1 << 16
 JSONL_SUFFIXES = (".jsonl", ".ndjson", ".json")
@@ -98,6 +100,12 @@ def detect_format(head: bytes, path: Path, text_key: str, requested: Format = "a
     for magic, problem in _UNSUPPORTED.items():
         if re.match(magic, head, re.DOTALL):
             raise BadInput(1, problem)
+    is_binary = head.count(0) > 1 + len(head) // 20
+    if requested == "file" and is_binary:
+        raise BadInput(
+            1,
+            "not UTF-8 text but binary data or UTF-16; convert it, or select files with a quoted glob pattern",
+        )
     if requested != "auto":
         return requested
     if head.startswith((b"ARROW1\0\0", b"\xff\xff\xff\xff")):
@@ -106,7 +114,7 @@ def detect_format(head: bytes, path: Path, text_key: str, requested: Format = "a
         return "parquet"
     if suffix == ".arrow":
         return "arrow"
-    if head.count(0) > 1 + len(head) // 20:
+    if is_binary:
         raise BadInput(1, "not UTF-8 text but binary data or UTF-16; convert it to UTF-8")
     text = head.decode("utf-8-sig", "replace").lstrip("\r\n")
     if SEPARATOR_LINE.match(text):

@@ -3,6 +3,7 @@
 import glob
 import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_diloco.data.preparing.formats import format_suffix
@@ -11,13 +12,21 @@ from torchtitan_diloco.data.splits import without_topics
 from torchtitan_diloco.errors import UserError
 
 DATASET_PREFIX = "hf:"
-_METADATA = re.compile(
-    r"\..*|_SUCCESS|_(common_)?metadata|__MACOSX|(README|LICEN[CS]E)(\.\w+)?|dataset_infos?\.json",
+_HIDDEN = re.compile(r"\..*|__MACOSX|__pycache__", re.IGNORECASE)
+METADATA = re.compile(
+    r"_SUCCESS|_(common_)?metadata|(README|LICEN[CS]E)(\.\w+)?|dataset_infos?\.json", re.IGNORECASE
+)
+_MEDIA = re.compile(
+    r"\.(png|jpe?g|gif|bmp|tiff?|webp|avif|heic|ico|mp[34]|m4a|wav|flac|ogg|mov|webm|otf|ttf|woff2?|pyc)",
     re.IGNORECASE,
 )
+_ATTACHMENTS = (".svg", ".eps", ".pdf", ".zip", ".docx", ".xlsx", ".pptx", ".so")
+"""Skipped only beside whole text files. In a dataset, such a file may be a shard."""
+_SPLIT_SUFFIXES = frozenset({"", ".txt", ".raw", ".tokens"})
+"""Whole files of other types, such as test.py, are not named after splits."""
 _SPLIT = re.compile(r"(?<![a-z])(train|test|val|valid|validation|dev)(?![a-z])")
 _EVALUATION = re.compile(
-    r"(?<![a-z])(test|val|valid|validation|dev|eval|held_?out|holdout)(?=[_-]?\d|[./]|$)", re.I
+    r"(?<![a-z ])(test|val|valid|validation|dev|eval|held_?out|holdout)(?=[_-]?\d|[./]|$)", re.I
 )
 """Marks an evaluation split among files that name no split, as in NAME.val.jsonl. It must end a part of the path."""
 
@@ -40,32 +49,67 @@ def is_saved_dataset(folder: Path) -> bool:
     return (folder / "state.json").exists()
 
 
-def folder_files(folder: Path, setting: str, is_prepared: bool = False) -> list[Path]:
+def folder_files(
+    folder: Path,
+    setting: str,
+    is_prepared: bool = False,
+    whole: bool = False,
+    skipped: list[Path] | None = None,
+) -> list[Path]:
     """Return the shards below ``folder`` in name order. Raises UserError unless they form one dataset.
 
-    With ``is_prepared``, an earlier release has accepted the folder for a corpus that runs still need.
+    Args:
+        is_prepared: An earlier release has accepted the folder for a corpus that runs still need.
+        whole: Each file is a document, as in a folder of notes or code. Its type is then free, and a README counts.
+        skipped: Receives the pictures and other files without text.
     """
+    files = _files_below(folder, setting, is_prepared, whole, [] if skipped is None else skipped)
+    names = [file.relative_to(folder) for file in files if not METADATA.fullmatch(file.name)]
+    if is_saved_dataset(folder) or (whole and not _SPLIT_SUFFIXES.issuperset(map(format_suffix, names))):
+        return files
+    kinds = {re.sub(r".*\d$", "", format_suffix(name)): name for name in names}  # a number is no extension
+    splits = {split == "train": name for name in names for split in _SPLIT.findall(str(name))[:1]}
+    if len(splits) < 2 and not is_prepared:
+        plain = without_topics([str(name) for name in names])
+        splits = {not _EVALUATION.search(text): name for text, name in zip(plain, names, strict=True)}
+    for what, examples in (
+        ("file types", {} if whole else kinds),
+        ("training and evaluation splits", splits),
+    ):
+        if len(examples) > 1:
+            raise UserError(
+                f"{setting}: {folder} mixes {what} ({', '.join(map(str, examples.values()))}); "
+                "select files with a quoted glob pattern"
+                + ", or give --format file for notes or code"
+                * (examples is kinds)
+            )
+    return files
+
+
+def _files_below(
+    folder: Path, setting: str, is_prepared: bool, whole: bool, skipped: list[Path]
+) -> list[Path]:
     if is_saved_dataset(folder):
         return datasets_files(folder, setting)
     if (folder / "dataset_dict.json").exists():
         raise UserError(f"{setting}: {folder} holds a DatasetDict; give the sub-folder of one split")
     files = []
     for entry in sorted(folder.iterdir()):
-        if not _METADATA.fullmatch(entry.name):
-            files += folder_files(entry, setting, is_prepared) if entry.is_dir() else [entry]
-    names = [file.relative_to(folder) for file in files]
-    kinds = {re.sub(r".*\d$", "", format_suffix(name)): name for name in names}  # a number is no extension
-    splits = {split == "train": name for name in names for split in _SPLIT.findall(str(name))[:1]}
-    if len(splits) < 2 and not is_prepared:
-        plain = without_topics([str(name) for name in names])
-        splits = {not _EVALUATION.search(text): name for text, name in zip(plain, names, strict=True)}
-    for what, examples in (("file types", kinds), ("training and evaluation splits", splits)):
-        if len(examples) > 1:
-            raise UserError(
-                f"{setting}: {folder} mixes {what} ({', '.join(map(str, examples.values()))}); "
-                "select files with a quoted glob pattern"
-            )
+        if _HIDDEN.fullmatch(entry.name) or (not whole and METADATA.fullmatch(entry.name)):
+            continue
+        if entry.is_dir():
+            # A dataset's subfolder may hold splits, whatever its own name says.
+            files += (_files_below if whole else folder_files)(entry, setting, is_prepared, whole, skipped)
+        elif _MEDIA.fullmatch(entry.suffix) or (whole and entry.suffix.lower() in _ATTACHMENTS):
+            skipped.append(entry)
+        else:
+            files.append(entry)
     return files
+
+
+def skipped_note(skipped: Sequence[Path]) -> str:
+    kinds = ", ".join(sorted({path.suffix.lower() for path in skipped}))
+    return f"note: skipped {len(skipped)} file(s) without plain text ({kinds}), such as {skipped[0]}"
 
 
 def dataset_files(given: str, setting: str) -> list[Path]:

@@ -20,6 +20,7 @@ TOO_LARGE = (
 # Only the text of a record is used. Parse integers as floats, since int() rejects very long ones.
 _JSON = json.JSONDecoder(parse_int=float)
 _NOT_SPACE = re.compile(r"\S")
+_OTHER_LINE_END = re.compile(r"\r\n?")
 _NOT_UTF8 = "not UTF-8 text; convert it with iconv"
 _TOO_DEEP = "JSON that is nested too deeply; one flat object is expected"
 
@@ -56,6 +57,23 @@ def plain_texts(lines: Iterator[str], *, per_line: bool) -> Iterator[str]:
             yield Unfinished("".join(held))
             held, size = [], 0
         in_line = in_line and not complete
+
+
+def whole_text(lines: Iterator[str]) -> Iterator[str]:
+    """Yield a file as one document with LF line endings, in pieces of bounded size. A blank file is no document."""
+    held: list[str] = []
+    size = 0
+    has_text = False
+    for line in lines:
+        held.append(line)
+        size += len(line)
+        has_text = has_text or bool(line.strip())
+        if size >= PIECE_CHARACTERS and has_text and not line.endswith("\r"):
+            yield Unfinished(_OTHER_LINE_END.sub("\n", "".join(held)))
+            held = []
+            size = 0
+    if has_text:
+        yield _OTHER_LINE_END.sub("\n", "".join(held))
 
 
 def _is_utf8(text: str) -> bool:

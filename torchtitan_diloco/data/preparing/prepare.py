@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import get_args
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.config.schema.diloco import Bos
 from torchtitan_diloco.data.atomic import appearing_folder, exclusive, publish, remove_leftovers
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.manifest import (
@@ -37,7 +38,7 @@ from torchtitan_diloco.data.preparing.bad_rows import BadRows
 from torchtitan_diloco.data.preparing.chunks import CHUNK_BYTES, Chunk, cut, workers_for
 from torchtitan_diloco.data.preparing.compatibility import Settings, check_fits, check_same_source
 from torchtitan_diloco.data.preparing.formats import Format
-from torchtitan_diloco.data.preparing.inputs import is_saved_dataset
+from torchtitan_diloco.data.preparing.inputs import is_saved_dataset, skipped_note
 from torchtitan_diloco.data.preparing.packing import Packer, Tokens
 from torchtitan_diloco.data.preparing.parts import Parts, Recipe, identity
 from torchtitan_diloco.data.preparing.sources import BATCH_CHARACTERS, Sources
@@ -45,6 +46,7 @@ from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, tokenize
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
 from torchtitan_diloco.data.preparing.writer import MAX_SEQ_LEN, CorpusWriter, rows_per_block
 from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once
+from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError
 
@@ -76,6 +78,7 @@ class _Job:
     jobs: int | None = None
     report: Callable[[str], None]
     bad_rows: BadRows
+    omits_bos: bool = False
 
 
 def prepare(
@@ -91,6 +94,7 @@ def prepare(
     input_format: Format = "auto",
     report: Callable[[str], None] = logger.info,
     max_bad_rows: int = 0,
+    bos: Bos = "always",
 ) -> Manifest:
     """Tokenises and packs `inputs` into the folder `output`, in memory that does not grow with the number of documents.
 
@@ -103,6 +107,7 @@ def prepare(
         input_format: overrides format detection for all files.
         report: receives messages about detected formats and skipped records.
         max_bad_rows: malformed rows to skip and report, in all files together.
+        bos: see ``data.sources.bos``.
         progress: called periodically.
         settings: names of the arguments in messages.
         jobs: processes that tokenise; None = as many as there are cores. Their output survives a kill or an
@@ -137,6 +142,7 @@ def prepare(
         jobs=jobs,
         report=report,
         bad_rows=BadRows(settings.input, max_bad_rows, report),
+        omits_bos=_omits_bos(bos, tokenizer_dir),
     )
     try:
         # Created first, so that it does not cover an input that changes during tokenisation.
@@ -157,6 +163,10 @@ def prepare(
     return manifest
 
 
+def _omits_bos(bos: Bos, tokenizer_dir: str | Path) -> bool:
+    return bos == "tokenizer" and not vocabulary_of(tokenizer_dir).adds_bos
+
+
 def _work_folder(target: Path) -> Path:
     return target.parent / f".{target.name}.parts"
 
@@ -170,6 +180,7 @@ def _require_same_settings(work: Path, job: _Job) -> None:
     """Note the settings of an attempt. Raise UserError if other ones would discard what an earlier attempt has packed."""
     file = work / "settings.txt"
     settings = f"sequence length {job.seq_len} and the tokenizer with hash {job.tokenizer_sha256[:12]}"
+    settings += " without BOS" * job.omits_bos
     has_packed = any(journal.stat().st_size for journal in work.glob("packed-*.jsonl"))
     if has_packed and file.exists() and (earlier := file.read_text(errors="replace")) != settings:
         raise UserError(
@@ -215,6 +226,8 @@ def ensure_prepared(
     *,
     text_key: str = "text",
     progress: Callable[[Progress], None] | None = None,
+    input_format: Format = "auto",
+    bos: Bos = "always",
 ) -> Manifest:
     """The manifest of the corpus at `path`, which is prepared first from `prepare_from` if it is not there.
 
@@ -226,7 +239,16 @@ def ensure_prepared(
     settings = Settings()
     if _is_free(Path(path)):
         if prepare_from:
-            return prepare([prepare_from], tokenizer_dir, seq_len, path, text_key=text_key, progress=progress)
+            return prepare(
+                [prepare_from],
+                tokenizer_dir,
+                seq_len,
+                path,
+                text_key=text_key,
+                progress=progress,
+                input_format=input_format,
+                bos=bos,
+            )
         raise Absent(
             f"{settings.output}: no prepared corpus at {path}; set data.sources.prepare_from, or run\n"
             f"  torchtitan-diloco data prepare --input FILE --tokenizer {tokenizer_dir} --seq-len {seq_len} "
@@ -240,6 +262,16 @@ def ensure_prepared(
     check_fits(manifest, path, tokenizer_dir, seq_len)
     if prepare_from:
         check_same_source(manifest, path, prepare_from)
+        # The defaults accept any corpus, because `data prepare` may have made it with other options.
+        differs = {
+            "text_key": text_key not in ("text", manifest.text_key),
+            "format": input_format not in ("auto", manifest.input_format),
+            "bos": _omits_bos(bos, tokenizer_dir) and manifest.tokenizer.bos_id is not None,
+        }
+        for key in filter(differs.get, differs):
+            raise UserError(
+                f"data.sources.{key}: the corpus {path} was prepared with another value; remove the key, or give another path"
+            )
     return manifest
 
 
@@ -280,6 +312,12 @@ def _existing(target: Path, job: _Job) -> Manifest:
         raise UserError(
             f"{job.settings.output}: {target} was prepared with --format {found.input_format}; "
             "remove it or give another folder"
+        )
+    vocabulary = vocabulary_of(job.tokenizer_dir)
+    is_optional = vocabulary.bos_id is not None and not vocabulary.adds_bos
+    if is_optional and job.omits_bos != (found.tokenizer.bos_id is None):
+        raise UserError(
+            f"{job.settings.output}: {target} was prepared with another --bos; remove it or give another folder"
         )
     verify_once(target, setting=job.settings.output)
     job.report(f"{target} is up to date")
@@ -345,9 +383,14 @@ def _fill(folder: Path, job: _Job, chunks: Sequence[Chunk], work: Path) -> Manif
     """Writes everything into `folder`. If that is inside `work`, it may hold the start of an earlier attempt."""
     formats = job.sources.formats()
     job.report("reading " + ", ".join(f"{count} file(s) as {name}" for name, count in formats.items()))
-    for path in job.sources.empty_files(job.bad_rows.limit):
+    if job.sources.skipped:
+        job.report(skipped_note(job.sources.skipped))
+    # An empty shard is a failed download, but an empty __init__.py is normal.
+    for path in () if "file" in formats else job.sources.empty_files(job.bad_rows.limit):
         job.report(f"warning: {path} holds no documents")
-    tokenizer = CorpusTokenizer(assets.resolve(job.tokenizer_dir), setting=job.settings.tokenizer)
+    tokenizer = CorpusTokenizer(
+        assets.resolve(job.tokenizer_dir), setting=job.settings.tokenizer, omits_bos=job.omits_bos
+    )
     packer = Packer(job.seq_len, rows_per_block(job.seq_len, tokenizer.dtype), tokenizer.dtype)
 
     with CorpusWriter(folder, job.seq_len, tokenizer.dtype) as writer, ExitStack() as stack:
@@ -374,6 +417,8 @@ def _fill(folder: Path, job: _Job, chunks: Sequence[Chunk], work: Path) -> Manif
         )
     if packer.documents == len(job.sources.paths) and all(name.startswith("text") for name in formats):
         job.report("each file is one document; for one document per line, give --format lines")
+    elif job.sources.input_format == "auto" and "text" in formats:
+        job.report("each blank line has ended a document; to keep each file whole, give --format file")
     files = [folder / name for name in writer.close()]
     hashes = FileProgress().map(sha256_file, files, lambda file: [file])
     manifest = Manifest(

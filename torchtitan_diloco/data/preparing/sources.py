@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -35,6 +35,8 @@ class Sources:
     text_key: str
     setting: str
     input_format: Format = "auto"
+    skipped: tuple[Path, ...] = ()
+    """The pictures and similar files in the given folders."""
 
     @classmethod
     def find(
@@ -48,7 +50,8 @@ class Sources:
         """Expand the inputs and hash the files that ``progress`` lacks. Raises UserError for an unreadable file."""
         if not inputs:
             raise UserError(f"{setting}: no input file given")
-        named = list(named_files(inputs, setting))
+        skipped: list[Path] = []
+        named = list(named_files(inputs, setting, whole=input_format == "file", skipped=skipped))
         paths = [path for _, path in named]
 
         def hashed(path: Path) -> tuple[int, str]:
@@ -70,6 +73,7 @@ class Sources:
             text_key=text_key,
             setting=setting,
             input_format=input_format,
+            skipped=tuple(skipped),
         )
 
     def open(self, path: Path, bad_rows: BadRows | None = None) -> DocumentReader:
@@ -117,15 +121,20 @@ class Sources:
 
 
 def named_files(
-    inputs: Sequence[str | Path], setting: str, is_prepared: bool = False
+    inputs: Sequence[str | Path],
+    setting: str,
+    is_prepared: bool = False,
+    whole: bool = False,
+    skipped: list[Path] | None = None,
 ) -> Iterator[tuple[str, Path]]:
     """Yield (name in the manifest, path) of every file. Raises UserError for an input that stands for no files.
 
-    See `folder_files` for ``is_prepared``.
+    See `folder_files` for the other arguments.
     """
+    listed = partial(folder_files, setting=setting, is_prepared=is_prepared, whole=whole, skipped=skipped)
     for given in inputs:
         try:
-            files = _expand(given, setting, is_prepared)
+            files = _expand(given, setting, listed)
         except OSError as error:
             raise UserError(f"{setting}: cannot read {error.filename}: {error.strerror}") from error
         if not files:
@@ -133,7 +142,7 @@ def named_files(
         yield from files
 
 
-def _expand(given: str | Path, setting: str, is_prepared: bool) -> list[tuple[str, Path]]:
+def _expand(given: str | Path, setting: str, listed: Callable[[Path], list[Path]]) -> list[tuple[str, Path]]:
     if is_dataset_name(given):
         return [(f"{given}/{file.name}", file) for file in dataset_files(str(given), setting)]
     if is_pattern(given):
@@ -141,11 +150,11 @@ def _expand(given: str | Path, setting: str, is_prepared: bool) -> list[tuple[st
             named
             for match in matches(given)
             if match != Path(given)
-            for named in _expand(match, setting, is_prepared)
+            for named in _expand(match, setting, listed)
         ]
     path = assets.resolve(given)
     if path.is_dir():
-        files = folder_files(path, setting, is_prepared)
+        files = listed(path)
         return [(f"{path.name}/{os.path.relpath(file, path)}", file) for file in files]
     return [(source_name(given), path)]
 

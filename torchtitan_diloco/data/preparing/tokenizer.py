@@ -101,11 +101,15 @@ def read_tokenizer_files(folder: Path) -> dict[str, bytes]:
 class CorpusTokenizer:
     """Encodes documents as TorchTitan's text loader does, with BOS and EOS, but in batches and on all cores.
 
+    ``omits_bos`` ignores a BOS token that the tokenizer only names.
+
     Raises UserError naming `setting` when the folder holds no usable tokenizer or one without an end-of-text
     token.
     """
 
-    def __init__(self, folder: Path, *, setting: str = "model.hf_assets_path") -> None:
+    def __init__(
+        self, folder: Path, *, setting: str = "model.hf_assets_path", omits_bos: bool = False
+    ) -> None:
         self.folder = folder = training_folder(folder, setting)
         self.sha256 = tokenizer_sha256(folder, setting=setting)
         self._wrapper = open_tokenizer(folder, setting)
@@ -117,7 +121,7 @@ class CorpusTokenizer:
         self._tokenizer = self._wrapper.tokenizer
         self.splits_special_tokens: bool = self._tokenizer.encode_special_tokens
         """Whether a special token's text in a document is encoded as ordinary text. `to_json` omits this."""
-        self.bos_id: int | None = self._wrapper.bos_id
+        self.bos_id: int | None = None if omits_bos else self._wrapper.bos_id
         self.eos_id: int = eos_id
         self.vocab_size: int = max(self._tokenizer.get_vocab().values()) + 1
         """Largest id plus one: vocabularies may have holes."""

@@ -26,6 +26,7 @@ MORE_TEMPLATES = "additional_chat_templates"
 SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "sep", "cls", "mask"))
 GENERATION_MARK = "\ufdd0generation\ufdd1"
 """Stands for a generation tag in a rendered chat template. Unicode reserves these characters for internal use."""
+HUB_NAME = r"\w[\w.-]*/[\w.-]+"
 _USUAL_EOS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]")
 
 
@@ -39,12 +40,17 @@ def locate_tokenizer(given: str | Path, setting: str) -> str:
                 "(convert a SentencePiece model with transformers first)"
             )
         return str(path.parent)
-    if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", str(given)) or os.path.exists(path.parent):
+    if not re.fullmatch(HUB_NAME, str(given)) or os.path.exists(path.parent):
         return str(given)
+    return download(str(given), [*TOKENIZER_FILES, "added_tokens.json"], setting)
+
+
+def download(given: str, patterns: list[str], setting: str) -> str:
+    """Fetch files of a Hub repository into Hugging Face's cache, and return their folder. Raises UserError."""
     from huggingface_hub import snapshot_download
 
     try:
-        return str(snapshot_download(str(given), allow_patterns=[*TOKENIZER_FILES, "added_tokens.json"]))
+        return str(snapshot_download(given, allow_patterns=patterns))
     except Exception as error:  # the exception classes depend on the hub client's HTTP library
         reason = str(error).strip().partition("\n")[0]
         raise Absent(

@@ -92,7 +92,8 @@ def _refuses_suspects(config: RunConfig, path: str) -> bool:
 def document_warnings(config: RunConfig) -> list[str]:
     """Return the warnings about the contents of an island's token files, and how their documents begin and end."""
     found: list[str] = list(_absent_but_needed(config))
-    if not (sources := list(_token_sources(config))):
+    sources = list(_token_sources(config))
+    if not sources and len(config.data.sources) < 2:
         return found
     from torchtitan_diloco.data.reading.framing import framing_warnings  # slow: imports Arrow
     from torchtitan_diloco.data.tokens.source import TokenSource, duplicates

@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.data.manifest import FILE_NAME
+from torchtitan_diloco.data.corpus import Corpus, Sequences
+from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.data.reading.mixture import shares_of
 from torchtitan_diloco.data.reading.samples import Samples
 from torchtitan_diloco.data.tokens.formats import TokenFile, listed_documents
@@ -81,15 +81,20 @@ def framings(config: RunConfig) -> dict[int, Framing]:
 
 def _framing(source: DataSource, tokenizer_dir: str) -> Framing | None:
     if not reads_token_files(source):
-        is_prepared = source.prepare_from or os.path.isfile(Path(source.path, FILE_NAME))
-        return _prepared(vocabulary_of(tokenizer_dir)) if is_prepared else None
+        if os.path.isfile(Path(source.path, FILE_NAME)):
+            return _prepared(
+                vocabulary_of(tokenizer_dir), load_manifest(source.path).tokenizer.bos_id is not None
+            )
+        return (
+            _prepared(vocabulary_of(tokenizer_dir), source.bos == "always") if source.prepare_from else None
+        )
     files = described_files(source.path)
     return sample_framing(files, vocabulary_of(tokenizer_dir)) if files else None
 
 
-def _prepared(vocabulary: Vocabulary) -> Framing:
-    """`data prepare` puts every document between the tokenizer's BOS, if it has one, and its EOS."""
-    return Framing(float(vocabulary.bos_id is not None), 1.0)
+def _prepared(vocabulary: Vocabulary, is_added: bool) -> Framing:
+    """`data prepare` ends each document with EOS. BOS comes from the tokenizer, or ``is_added`` if that names one."""
+    return Framing(float(vocabulary.bos_id is not None and (is_added or vocabulary.adds_bos)), 1.0)
 
 
 def trains_with_bos(config: RunConfig) -> bool | None:
@@ -108,7 +113,7 @@ def trains_with_bos(config: RunConfig) -> bool | None:
 def framing_warnings(config: RunConfig) -> Iterator[Finding]:
     """Yield a warning for each source without an end token, and for differences in the use of BOS."""
     sources = config.data.sources
-    if not any(map(reads_token_files, sources)):
+    if len(sources) < 2 and not any(map(reads_token_files, sources)):
         return
     found = {number: each for number, each in framings(config).items() if sources[number].weight}
     for number, framing in found.items():
@@ -174,7 +179,9 @@ def reframed(samples: Samples, tokenizer_dir: str | Path, bos: bool | None) -> S
     own = (
         sample_framing(samples.files, vocabulary)
         if isinstance(samples, TokenCorpus)
-        else _prepared(vocabulary)
+        else _prepared(
+            vocabulary, not isinstance(samples, Corpus) or samples.manifest.tokenizer.bos_id is not None
+        )
     )
     return samples if own is None or own.has_bos == bos else Reframed(samples, vocabulary, bos)
 

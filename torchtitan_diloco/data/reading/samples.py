@@ -94,7 +94,15 @@ def source_digest(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -
     """
     if reads_token_files(source):
         return _open_tokens(source, tokenizer_dir, seq_len).digest
-    ensure_prepared(source.path, source.prepare_from, tokenizer_dir, seq_len)
+    ensure_prepared(
+        source.path,
+        source.prepare_from,
+        tokenizer_dir,
+        seq_len,
+        text_key=source.text_key,
+        input_format=source.format,
+        bos=source.bos,
+    )
     return verify_once(source.path).digest
 
 

@@ -15,6 +15,9 @@ SHOWN_TOKENS = 40
 SAMPLED_FILES = 32
 LEAST_AGREEMENT = 0.95
 """See `agreement`. A tokenizer reproduces nearly all of its own pairs."""
+MOST_REPEATS = 0.5
+"""If a larger share of the ids lies within long runs of one id, the file is padded."""
+_RUN = 8
 _PLACES = 4  # in each file, so that one unusual document does not decide
 _PLACE_TOKENS = 512
 _FEWEST_PAIRS = 200
@@ -35,7 +38,7 @@ def first_ids(file: TokenFile) -> list[int]:
 def tokenizer_warnings(
     files: Sequence[TokenFile], vocabulary: Vocabulary, most: int = SAMPLED_FILES
 ) -> Iterator[str]:
-    """Yield the signs of another tokenizer in up to ``most`` of the files. Raises UserError."""
+    """Yield the signs of padding or of another tokenizer in up to ``most`` of the files. Raises UserError."""
     files = [file for file in files if file.tokens]
     if not files or vocabulary.entries is None:
         return
@@ -50,6 +53,12 @@ def tokenizer_warnings(
             f"entries, so its ids have wrapped or are another tokenizer's{named}",
             "check the tokenizer, or write the files with 4 bytes per id",
         )
+    elif padded := [(file, share) for file in sample if (share := _repeated_share(file)) > MOST_REPEATS]:
+        yield Finding(
+            f"{padded[0][1]:.0%} of the first ids of {padded[0][0].path} repeat the id before them, so the file seems to "
+            "hold padding, which the model would be trained on",
+            "write the documents without padding",
+        )
     elif foreign := [file for file in sample if agreement(file, vocabulary) < LEAST_AGREEMENT]:
         others = f" and {len(foreign) - 1} more of {len(sample)} sampled files" if foreign[1:] else ""
         yield Finding(
@@ -57,6 +66,13 @@ def tokenizer_warnings(
             f"another tokenizer's{named}. They begin {decoded(first_ids(foreign[0]), vocabulary)}",
             "use the tokenizer that made the files",
         )
+
+
+def _repeated_share(file: TokenFile) -> float:
+    """Return the share of the first ids that lie in blocks of one id; 0 if there is too little to judge."""
+    ids = MappedFile(file).head()
+    blocks = ids[: len(ids) // _RUN * _RUN].reshape(-1, _RUN)
+    return float((blocks == blocks[:, :1]).all(axis=1).mean()) if len(ids) >= _FEWEST_PAIRS else 0.0
 
 
 def agreement(file: TokenFile, vocabulary: Vocabulary) -> float:

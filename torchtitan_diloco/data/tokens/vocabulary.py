@@ -28,6 +28,8 @@ class Vocabulary:
     entries: int | None = None
     bos_id: int | None = None
     eos_id: int | None = None
+    adds_bos: bool = False
+    """Whether the tokenizer begins a prompt with BOS. GPT-2's and SmolLM2's name that token, but never add it."""
     special_ids: frozenset[int] = frozenset()
     """All added tokens, as opposed to those that were learned from text."""
     tokenizer: Any = field(default=None, compare=False, repr=False)
@@ -50,7 +52,12 @@ def _load(given: Path, versions: object) -> Vocabulary:
     if not (folder / "tokenizer.json").is_file():
         with suppress(UserError):  # a user's own tokenizer class may still load it
             loaded = open_tokenizer(folder)
-            return Vocabulary(sha256=sha256, bos_id=loaded.bos_id, eos_id=loaded.end_id)
+            return Vocabulary(
+                sha256=sha256,
+                bos_id=loaded.bos_id,
+                eos_id=loaded.end_id,
+                adds_bos=bool(loaded.default_add_bos),
+            )
         return Vocabulary(sha256=sha256)
     # TorchTitan's class would import torch, which `validate` avoids.
     tokenizer = load_tokenizer(folder / "tokenizer.json", _SETTING)
@@ -64,11 +71,13 @@ def _load(given: Path, versions: object) -> Vocabulary:
         return tokenizer.token_to_id(token) if isinstance(token, str) else None
 
     bos_id, eos_id = declared("bos_token"), declared("eos_token")
+    before, _ = special_ids_around(tokenizer)
     return Vocabulary(
         sha256=sha256,
+        adds_bos=bool(before or settings.get("add_bos_token")),
         special_ids=frozenset(tokenizer.get_added_tokens_decoder()),
         tokenizer=tokenizer,
         entries=max(tokenizer.get_vocab().values()) + 1,
-        bos_id=next(iter(special_ids_around(tokenizer)[0]), None) if bos_id is None else bos_id,
+        bos_id=next(iter(before), None) if bos_id is None else bos_id,
         eos_id=infer_eos_id(folder, tokenizer, _SETTING) if eos_id is None else eos_id,
     )

@@ -1,0 +1,39 @@
+"""Name a corpus after the settings that it is prepared with.
+
+A changed setting then leads to a new corpus, and earlier runs keep theirs.
+"""
+
+import hashlib
+import json
+import re
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.errors import UserError
+
+AUTO_ENDING = re.compile(r"\.auto-[0-9a-f]{8}$")
+
+
+def auto_ending(source: DataSource, tokenizer: str | Path, seq_len: int) -> str:
+    """Return the ending of a source's path, which is equal at all sites. Raises UserError without the tokenizer."""
+    from torchtitan_diloco.data.preparing.tokenizer import tokenizer_sha256  # slow: imports Arrow
+
+    options = [Path(source.prepare_from).name, source.text_key, source.format, source.bos]
+    record = json.dumps([tokenizer_sha256(resolve(tokenizer)), seq_len, *options])
+    return f".auto-{hashlib.sha256(record.encode()).hexdigest()[:8]}"
+
+
+def rename_corpora(config: RunConfig) -> None:
+    """Bring each `AUTO_ENDING` up to date, in the run's sources and in those of its islands."""
+    for settings in ({"data.sources": config.data.sources}, *(table.settings for table in config.islands)):
+        sources = settings.get("data.sources", [])
+        tokenizer = str(settings.get("model.hf_assets_path", config.model.hf_assets_path))
+        for i, source in enumerate(sources):
+            # A subclass of str marks a path that cannot be expanded here, and must stay as it is.
+            if source.prepare_from and type(source.path) is str and AUTO_ENDING.search(source.path):
+                with suppress(UserError, OSError):  # a machine without the tokenizer reads no corpus
+                    ending = auto_ending(source, tokenizer, config.training.seq_len)
+                    sources[i] = replace(source, path=AUTO_ENDING.sub(ending, source.path))
