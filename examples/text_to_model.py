@@ -1,12 +1,10 @@
-"""Train a small Llama 3 on your own text, and generate with `transformers`.
+"""Train a small Llama 3 on your own text, and show what it writes.
 
-pip install transformers
+pip install -c constraints.txt ".[transformers]"
 python text_to_model.py notes.txt
 """
 
 import argparse
-
-from transformers import pipeline
 
 from torchtitan_diloco import api
 
@@ -16,8 +14,7 @@ parser.add_argument("--steps", type=int, help="by default, up to 800, depending 
 args = parser.parse_args()
 
 file = api.init("my_text.toml", text=args.text)
-run = api.train(file, {"training.steps": args.steps} if args.steps else {})
+run = api.train(file, {"training.steps": args.steps} if args.steps else {}, reuse=True)
 print(run.evaluate())
-
-generate = pipeline("text-generation", str(run.export("model")))
-print("generated:", generate("The", max_new_tokens=30)[0]["generated_text"])
+print("generated:", run.generate("The"))
+run.export("model", overwrite=True)

@@ -14,6 +14,7 @@ import pytest
 from tests.helpers.plugins import scratch_packages
 from tests.helpers.timeouts import until
 from torchtitan_diloco import api
+from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.observe.reading import read_state
 
 pytestmark = [pytest.mark.real_processes, pytest.mark.timeout(900)]
@@ -140,3 +141,25 @@ def test_a_script_that_trains_when_it_is_imported_is_refused():
     Path("script.py").write_text("from torchtitan_diloco import api\napi.train('run.toml')")
     with pytest.raises(api.UserError, match="__main__"):
         api.train("run.toml", {**ONE_ISLAND, "job.callbacks": ["script:hook"]})
+
+
+@pytest.mark.timeout(600)
+def test_a_cell_runs_twice_and_its_run_outlasts_the_next_one(monkeypatch, capsys):
+    def cell(lr: float) -> api.Run:
+        file = api.init("notes.toml", text="notes.txt", tokenizer="bundled:bpe2048")
+        return api.train(file, ONE_ISLAND | {"optimizer.lr": lr, "training.steps": 60}, reuse=True)
+
+    monkeypatch.setitem(sys.modules, "ipykernel", sys)
+    Path("notes.txt").write_text("The water rose in the land.\n\n" * 200)
+    first = cell(4e-3)
+    printed = capsys.readouterr().out
+    assert "% |" in printed and "tokens/s" not in printed
+    model = first.export("model")
+    assert (model / "tokenizer.json").read_bytes() == (
+        resolve("bundled:bpe2048") / "tokenizer.json"
+    ).read_bytes()
+    assert cell(4e-3).folder == first.folder
+    losses = first.curve()
+    assert cell(1e-6).curve() != losses == first.curve()
+    assert first.export("model") == model
+    assert first.generate("The water", temperature=0).startswith("The water rose in the land.\n\nThe water")

@@ -47,6 +47,7 @@ def test_three_commands_give_a_model_that_has_learned_the_text(python, site):
     program = site / "bin" / "torchtitan-diloco"
     python(program, "init", "--text", "notes.txt", "-o", "notes.toml")
     python(program, "run", "notes.toml")
+    assert SENTENCE in python(program, "generate", "notes.toml", "--prompt", "The", "--temperature", "0")
     python(program, "export", "notes.toml", "-o", "model")
     generate = "import transformers; print(transformers.pipeline('text-generation', 'model')('The', do_sample=False))"
     assert SENTENCE in python("-c", generate)

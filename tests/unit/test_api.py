@@ -1,6 +1,8 @@
 """The parts of the Python API that need no training. See also tests/integration/test_api.py."""
 
 import math
+import shutil
+import sys
 import threading
 from pathlib import Path
 
@@ -8,7 +10,10 @@ import pytest
 
 from tests.helpers.plugins import scratch_packages
 from torchtitan_diloco import api
+from torchtitan_diloco.api.progress import Output
 from torchtitan_diloco.api.reference import page
+from torchtitan_diloco.api.repeats import replace_export
+from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.events import Trace
 
 REPO = Path(__file__).parents[2]
@@ -88,3 +93,55 @@ def test_a_rule_that_cannot_reach_the_islands_is_refused(name, overrides, remedy
         with pytest.raises(api.UserError, match=remedy):
             api.train(api.init("run.toml"), overrides)
     assert not Path("outputs").exists()
+
+
+@pytest.mark.parametrize("has_id", [True, False])
+@pytest.mark.parametrize("moved", ["outputs/run.20270101-000000", "kept/best"])
+def test_a_run_follows_its_folder_and_never_reads_the_next_run(has_id, moved):
+    def trained(loss):
+        trace = Trace(Path("outputs/run/island-0"), 0, "a")
+        trace.event("inner", step=1, loss=loss)
+        trace.close()
+        if has_id:
+            Path("outputs/run/run.json").write_text(f'{{"run_id": "{loss}"}}')
+        return api.Run(api.init("run.toml"))
+
+    first = trained(1.3)
+    Path("kept").mkdir()
+    first.folder.rename(moved)
+    assert trained(7.9).curve() == {1: 7.9}
+    assert (first.curve(), first.folder) == ({1: 1.3}, Path(moved).absolute())
+    shutil.rmtree(moved)
+    with pytest.raises(api.UserError, match="has been deleted"):
+        first.curve()
+
+
+def test_a_notebook_gets_one_bar_that_updates(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "ipykernel", sys)
+    output = Output()
+    for step in ("0/40", "10/40", "20 (50.0% of the budget)"):
+        for island in (0, 1):
+            output.show(f"[0:00:05] island {island} running: step {step}, loss 4.5, 9 tokens/s\n")
+    printed = capsys.readouterr().out
+    assert "\n" not in printed
+    assert printed.endswith("\r 50% |############            | 0:00:05, step 20, loss 4.5")
+
+
+def test_an_export_is_replaced_only_on_request_and_without_losing_other_files():
+    for name in ("old", "new"):
+        Path(name).mkdir()
+        Path(name, "model.safetensors").write_text(name)
+    Path("old/card.md").touch()
+    for overwrite, message in ((False, "overwrite=True"), (True, "card.md")):
+        with pytest.raises(api.UserError, match=message):
+            replace_export(Path("old"), Path("new"), overwrite)
+    Path("old/card.md").unlink()
+    replace_export(Path("old"), Path("new"), True)
+    assert Path("old/model.safetensors").read_text() == "new"
+
+
+@pytest.mark.parametrize("flag", ["--prompt=", "--max-new-tokens=0", "--temperature=nan"])
+def test_generate_names_a_bad_option(flag, capsys):
+    prompt = [] if "prompt" in flag else ["--prompt=A"]
+    assert dispatch(["generate", "run", *prompt, flag]) == 2
+    assert flag.partition("=")[0] in capsys.readouterr().err

@@ -17,6 +17,7 @@ from threading import Event
 from typing import Any
 
 from torchtitan_diloco.api.plugins import declare_plugins
+from torchtitan_diloco.api.progress import Output
 from torchtitan_diloco.errors import Resumable, UserError
 
 RUNNING = "TORCHTITAN_DILOCO_API_TASKS"
@@ -77,6 +78,7 @@ def _follow(child: subprocess.Popen[bytes], *, quiet: bool, stop: Event | None) 
     """Print the child's output until it exits, and return the last lines. Pass on requests to stop."""
     assert child.stdout is not None
     lines: deque[str] = deque(maxlen=KEPT_LINES)
+    output = Output()
     unfinished = b""
     interrupt = None
     os.set_blocking(child.stdout.fileno(), False)
@@ -92,7 +94,7 @@ def _follow(child: subprocess.Popen[bytes], *, quiet: bool, stop: Event | None) 
             for line in complete:
                 lines.append(line.decode(errors="replace") + "\n")
                 if not quiet or line.startswith(b"warning:"):
-                    print(lines[-1], end="", flush=True)  # noqa: T201 (a notebook shows only sys.stdout)
+                    output.show(lines[-1])
         except KeyboardInterrupt as error:
             interrupt = error
             child.terminate()

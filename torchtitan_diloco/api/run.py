@@ -1,14 +1,18 @@
 """Read, evaluate and export a run's folder."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf, nan
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Literal
 
 from torchtitan_diloco.api.calls import call
+from torchtitan_diloco.api.location import Location
+from torchtitan_diloco.api.repeats import replace_export
 from torchtitan_diloco.cli.sources import run_folders
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.reading import EventTail, curve
 from torchtitan_diloco.observe.scores import Score, scores
 from torchtitan_diloco.observe.summary.stored import by_island
@@ -19,7 +23,7 @@ class Evaluation:
     """The result of ``Run.evaluate``.
 
     Attributes:
-        loss: The mean held-out loss, in nats per token.
+        loss: The held-out loss in nats per token. Of a mixture, it is the mean by the sources' weights.
         perplexity: The exponential of the loss.
         tokens: The number of tokens that were evaluated.
         step: The step of the checkpoint.
@@ -42,11 +46,10 @@ def _require_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
 class Run:
     """A run on this machine's disks, whoever started it. Each method rereads the files, so training may continue.
 
+    The object stays with its run when a later run of the same name moves the folder aside, or when you rename the folder.
+
     Args:
         path: The run's folder or TOML file. For ``evaluate`` and ``export``, the folder of a hub or milestone works too.
-
-    Attributes:
-        folder: The absolute path of the run's folder.
 
     Raises:
         UserError: The folder does not exist.
@@ -54,8 +57,9 @@ class Run:
 
     def __init__(self, path: str | Path) -> None:
         self._path = Path(path).expanduser().absolute()
-        self._folders = [folder.absolute() for folder in run_folders(self._path)]
-        self.folder = self._folders[0]
+        folders = [folder.absolute() for folder in run_folders(self._path)]
+        self._first_folder = folders[0]
+        self._locations = [Location(folder) for folder in folders]
         if not self.folder.is_dir():
             raise UserError(
                 f"there is no folder {self.folder}; give the folder of a run that has started, "
@@ -63,7 +67,14 @@ class Run:
             )
 
     def __repr__(self) -> str:
-        return f"Run({str(self.folder)!r})"
+        with suppress(UserError):
+            return f"Run({str(self.folder)!r})"
+        return f"<Run that was in {self._first_folder}>"
+
+    @property
+    def folder(self) -> Path:
+        """The absolute path of the run's folder, where it is now."""
+        return self._locations[0].find()
 
     @property
     def islands(self) -> list[int]:
@@ -147,34 +158,81 @@ class Run:
         dtype: Literal["float32", "bfloat16"] = "float32",
         step: int | None = None,
         island: int | None = None,
+        overwrite: bool = False,
     ) -> Path:
         """Export the global model, as ``torchtitan-diloco export`` does, and return the new folder's absolute path.
 
         Args:
-            output: The folder to create. It appears only when the export is complete.
+            output: The folder to create. It appears only when the export is complete. It may hold the same export already.
             format: By default ``"hf"``, with the tokenizer, if that holds the whole model, and otherwise ``"safetensors"``.
             dtype: The data type of the tensors.
             step: The step of a checkpoint or milestone. By default, the latest.
             island: The island whose checkpoint is read. By default, the most advanced.
+            overwrite: Replace another export in that folder, unless it has files that the new one lacks.
 
         Raises:
-            UserError: There is no such checkpoint, or the folder exists or cannot be written.
+            UserError: There is no such checkpoint, or the folder holds something else or cannot be written.
         """
         _require_choice("format", format or "hf", ("hf", "safetensors", "dcp"))
         _require_choice("dtype", dtype, ("float32", "bfloat16"))
         output = Path(output).expanduser().absolute()
-        call(
-            "export",
-            {"flags": self._flags(output=output, format=format, dtype=dtype, step=step, island=island)},
-        )
+        from torchtitan_diloco.cli.export import is_export
+
+        flags = self._flags(format=format, dtype=dtype, step=step, island=island)
+        if not is_export(output):
+            call("export", {"flags": [*flags, f"--output={output}"]})
+            return output
+        old = output.resolve()
+        try:
+            with TemporaryDirectory(prefix=f".{old.name}-", dir=old.parent) as scratch:
+                new = Path(scratch, "new")
+                call("export", {"flags": [*flags, f"--output={new}"]}, quiet=True)
+                replace_export(old, new, overwrite)
+        except OSError as error:
+            raise unwritable(output, error, "output") from None
         return output
 
-    def _island_folders(self) -> dict[int, Path]:
-        return {island: path for folder in self._folders for island, path in by_island(folder)}
+    def generate(
+        self,
+        prompt: str,
+        *,
+        max_new_tokens: int = 50,
+        temperature: float = 0.8,
+        seed: int = 0,
+        step: int | None = None,
+        island: int | None = None,
+    ) -> str:
+        """Return the prompt and the global model's continuation, as ``torchtitan-diloco generate`` does.
 
-    def _flags(self, **options: object) -> list[str]:
+        Each call exports and loads the model. For many prompts, load an export with ``transformers``.
+
+        Args:
+            prompt: The text to continue.
+            max_new_tokens: The most tokens to add.
+            temperature: Randomness of the choice among the 50 likeliest tokens. With 0, the likeliest one is taken.
+            seed: Seed of that choice.
+            step: The step of a checkpoint or milestone. By default, the latest.
+            island: The island whose checkpoint is read. By default, the most advanced.
+
+        Raises:
+            UserError: There is no such checkpoint, or ``transformers`` is missing or cannot load the model.
+        """
+        flags = self._flags(
+            max_new_tokens=max_new_tokens, temperature=temperature, seed=seed, step=step, island=island
+        )
+        text, _ = call("generate", {"flags": flags, "prompt": prompt}, quiet=True)
+        return str(text)
+
+    def _island_folders(self) -> dict[int, Path]:
+        return {island: path for place in self._locations for island, path in by_island(place.find())}
+
+    def _flags(self, *, island: int | None, **options: object) -> list[str]:
         """Return the arguments of a command that reads this run. The command's parser checks their values."""
-        return [
-            str(self._path),
-            *(f"--{name}={value}" for name, value in options.items() if value is not None),
-        ]
+        folders = [place.find() for place in self._locations]
+        run = next((folder for folder in folders if island in dict(by_island(folder))), folders[0])
+        # A run of torchrun has no config.toml, so its own file serves as long as that still names this folder.
+        with suppress(UserError):
+            if not (run / "config.toml").is_file() and run_folders(self._path, island)[0].absolute() == run:
+                run = self._path
+        options["island"] = island
+        return [str(run), *(f"--{name}={value}" for name, value in options.items() if value is not None)]

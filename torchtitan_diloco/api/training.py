@@ -2,16 +2,18 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from threading import Event
 from typing import Any
 
 from torchtitan_diloco.api.calls import call
 from torchtitan_diloco.api.plugins import require_importable
+from torchtitan_diloco.api.repeats import is_earlier_starting_file
 from torchtitan_diloco.api.run import Run
 from torchtitan_diloco.config.parsing.overrides import as_arguments
+from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, Resumable
+from torchtitan_diloco.starting import Inputs
 
 _LOG_BYTES = 1 << 16
 _TRACEBACK = re.compile(r"^(\[rank\d+\]: |)Traceback .*\n(?:\1 .*\n)+.*", re.MULTILINE)
@@ -25,25 +27,41 @@ class TrainingFailed(RuntimeError):
     """
 
 
-def init(file: str | Path, *, recipe: str = "quickstart", text: str | Path | None = None) -> Path:
-    """Write a starting TOML file from a bundled recipe, and return its path.
+def init(
+    file: str | Path,
+    *,
+    recipe: str = "quickstart",
+    text: str | Path | None = None,
+    text_key: str = "text",
+    format: InputFormat | None = None,
+    tokenizer: str | Path | None = None,
+    model: str | Path | None = None,
+) -> Path:
+    """Write a starting TOML file as ``torchtitan-diloco init`` does, and return its path.
 
     Args:
         file: The file to create. If it already has the same contents, nothing happens, so a cell can run twice.
         recipe: One of the names that ``torchtitan-diloco init --list`` prints.
-        text: A text, JSONL, CSV or Parquet file, or a folder of them, to train on instead of the bundled text.
+        text: A text, Markdown, code, JSONL, CSV or Parquet file, or a folder of them, to train on.
+        text_key: The JSONL key or table column that contains the text.
+        format: The text's format, as for ``data prepare``. By default, it is detected, and a text file is one document.
+        tokenizer: A tokenizer's folder or Hub name. By default, the model's, or a small one that is trained on the text.
+        model: The folder or Hub name of a pretrained Llama or Qwen3 model to continue.
 
     Raises:
-        UserError: The recipe is unknown, the text cannot be read, or the file exists with other contents.
+        UserError: The recipe is unknown, an input cannot be used, or the file exists with other contents.
     """
-    from torchtitan_diloco.cli.init import create, starting_file
+    from torchtitan_diloco.cli.init import draft_of
 
     file = Path(file)
-    toml = starting_file(recipe, file, None if text is None else str(text))
-    with suppress(OSError):
-        if file.read_bytes() == toml.encode():
-            return file
-    create(file, toml)
+    text, tokenizer, model = (None if path is None else str(path) for path in (text, tokenizer, model))
+    inputs = Inputs(text=text, text_key=text_key, format=format, tokenizer=tokenizer, model=model)
+    if text and inputs == Inputs(text=text) and is_earlier_starting_file(file, text):
+        return file
+    draft = draft_of(recipe, file, inputs)
+    draft.write()
+    for remark in draft.remarks:
+        print(remark)  # noqa: T201
     return file
 
 
@@ -53,6 +71,7 @@ def train(
     *,
     ranks: int | Sequence[int] | None = None,
     fresh: bool = False,
+    reuse: bool = False,
     max_restarts: int = 3,
     quiet: bool = False,
     stop: Event | None = None,
@@ -66,6 +85,8 @@ def train(
         overrides: Settings that win over the file, such as ``{"training.steps": 40, "semi_sync.num_islands": 3}``.
         ranks: Processes per island: one number for all islands, or one for each. By default, those of the file, or 1.
         fresh: Move an earlier run of this name aside, even an unfinished one.
+        reuse: Return a finished run of this name if it has the same settings and corpora, unless ``fresh`` is set. Changes
+            to your code or to initial weights are not noticed.
         max_restarts: How often in a row an island that makes no progress is restarted.
         quiet: Print only warnings.
         stop: A ``threading.Event``. When another thread sets it, the islands save and exit.
@@ -84,7 +105,10 @@ def train(
     if ranks is not None:
         flags.append(f"--ranks={','.join(map(str, ranks)) if isinstance(ranks, list | tuple) else ranks}")
     result, output = call(
-        "train", {"file": file, "settings": settings, "flags": flags}, quiet=quiet, stop=stop
+        "train",
+        {"file": file, "settings": settings, "flags": flags, "reuse": reuse and not fresh},
+        quiet=quiet,
+        stop=stop,
     )
     folder = Path(result["folder"])
     if result["code"] == EXIT_DONE:

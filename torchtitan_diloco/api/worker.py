@@ -10,17 +10,22 @@ from typing import Any
 from torchtitan_diloco.cli.stdio import best_effort_output, escape_unencodable_output
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import EXIT_DONE, Resumable, UserError
 from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.process import die_with_parent
 
 
-def train(file: str, settings: list[str], flags: list[str]) -> dict[str, Any]:
+def train(file: str, settings: list[str], flags: list[str], reuse: bool) -> dict[str, Any]:
     stop_requests()
+    from torchtitan_diloco.api.repeats import is_trained
     from torchtitan_diloco.cli.run import main
 
     folder = run_folder(load_config(file, settings).config).absolute()
-    return {"folder": str(folder), "code": main([file, *flags, *settings])}
+    argv = [file, *flags, *settings]
+    if reuse and is_trained(folder, argv):
+        print(f"{folder} holds this run already, so it is not trained again")  # noqa: T201
+        return {"folder": str(folder), "code": EXIT_DONE}
+    return {"folder": str(folder), "code": main(argv)}
 
 
 def evaluate(flags: list[str]) -> dict[str, Any]:
@@ -37,7 +42,20 @@ def export(flags: list[str]) -> None:
     main(flags)
 
 
-TASKS: dict[str, Callable[..., Any]] = {"train": train, "evaluate": evaluate, "export": export}
+def generate(flags: list[str], prompt: str) -> str:
+    from torchtitan_diloco.cli import generate as command
+
+    options, _ = command.PARSER.parse([*flags, "--prompt=-"])
+    options.prompt = prompt  # any text, even one that looks like an option
+    return command.generate(options)
+
+
+TASKS: dict[str, Callable[..., Any]] = {
+    "train": train,
+    "evaluate": evaluate,
+    "export": export,
+    "generate": generate,
+}
 
 
 def serve(task: str, folder: Path, caller: int) -> None:

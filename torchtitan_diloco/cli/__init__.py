@@ -24,7 +24,7 @@ PROGRAM = "torchtitan-diloco"
 
 GROUPS = {
     "Train on this machine": {
-        "init": "write a starting TOML file from a bundled recipe",
+        "init": "write a starting TOML file from a recipe, your text and your model",
         "run": "train with several islands on this machine",
         "sweep": "train a grid of settings and seeds, and compare them by held-out loss",
         "chaos": "inject faults into a local run and report goodput",
@@ -56,6 +56,7 @@ GROUPS = {
         "data": "prepare, copy, verify and inspect corpora, and audit the samples that a run consumed",
         "eval": "measure the held-out loss and perplexity of a run's global model",
         "export": "export a run's global parameters for TorchTitan or Hugging Face",
+        "generate": "continue a prompt with a run's global model",
     },
 }
 """The commands by purpose, each with its help line."""
@@ -70,7 +71,7 @@ DRAINING = frozenset({"run", "chaos", "sweep"})
 """Commands that handle stop signals themselves and keep running when their output is closed."""
 
 
-VERBATIM_FLAGS = frozenset({"--json", "--dry-run", "--dry_run"})
+VERBATIM_FLAGS = frozenset({"--json", "--dry-run", "--dry_run", "--prompt"})
 """With these flags, stdout carries data or a script, which is not wrapped even in a terminal."""
 
 

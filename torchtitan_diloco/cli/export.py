@@ -80,7 +80,7 @@ def _config_file(run: Path, file: Path | None, required: bool) -> Path:
     return file
 
 
-def _is_export(folder: Path) -> bool:
+def is_export(folder: Path) -> bool:
     """Return whether a folder holds weights in one of the `FORMATS`, and is not part of a run."""
     has_weights = any(folder.glob("model*.safetensors")) or (folder / ".metadata").is_file()
     return has_weights and not (
@@ -96,7 +96,7 @@ def select(
         run, given = run_folders(run, island)[0], run
         if file is None and not (run / "config.toml").is_file():  # which also has the overrides
             file = given
-    if _is_export(run):
+    if is_export(run):
         raise UserError(
             f"RUN: {run} holds an exported model, without the run's settings and held-out data; give the run's TOML "
             "file or its folder, <job.dump_folder>/<job.name>. `eval` measures the same parameters that `export` writes"

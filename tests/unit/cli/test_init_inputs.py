@@ -1,0 +1,153 @@
+"""``init`` builds its file from the user's text, tokenizer and model."""
+
+import gzip
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from torchtitan_diloco import api, findings
+from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.cli.init import recipes
+from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.data.reading.run_sources import open_sources
+from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
+
+with gzip.open(resolve("bundled:kjv"), "rt") as bible:
+    ENGLISH = bible.read(4000)
+KOREAN = "".join(f"{day}일에 강물이 불어났고, 우리는 그것을 기록했다.\n" for day in range(70))
+PYTHON = Path(hf_config.__file__).read_text()[:4000]
+SMALL_RECIPES = [name for name, text in recipes().items() if "prepare_from" in text]
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("notes.txt").write_text(ENGLISH)
+    shutil.copytree(resolve("bundled:bpe2048"), "base")
+    shape = {"hidden_size": 600, "num_hidden_layers": 4, "num_attention_heads": 6, "intermediate_size": 64}
+    rest = {"model_type": "llama", "vocab_size": 2048, "max_position_embeddings": 256}
+    Path("base/config.json").write_text(json.dumps(shape | rest))
+    Path("base/model.safetensors").touch()
+
+
+def init(*arguments: str):
+    assert dispatch(["init", *arguments, "-o", "run.toml"]) == 0
+    return load_config("run.toml").config
+
+
+def corpus(*overrides: str):
+    (opened,) = open_sources(load_config("run.toml", overrides).config).values()
+    return opened
+
+
+def warnings(*overrides: str) -> list[str]:
+    return [one for one in findings.check(load_config("run.toml", overrides)) if one.severity != "note"]
+
+
+@pytest.mark.parametrize("text", [ENGLISH, KOREAN, PYTHON], ids=["English", "Korean", "Python"])
+def test_a_short_text_gets_its_own_tokenizer_and_about_three_epochs(text):
+    Path("notes.txt").write_text(text)
+    config = init("--text", "notes.txt")
+    tokenizer = vocabulary_of(config.model.hf_assets_path).tokenizer
+    ids = tokenizer.encode(text).ids
+    assert tokenizer.decode(ids) == text
+    assert len(ids) < 0.6 * len(text)
+    assert 2 < 2 * config.training.steps / len(corpus()) <= 3
+    assert warnings() == []
+    assert api.init("run.toml", text="notes.txt") == Path("run.toml"), "the same tokenizer is trained again"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("recipe", SMALL_RECIPES)
+def test_every_small_recipe_keeps_its_method(recipe):
+    assert (
+        init(recipe, "--text", "notes.txt").semi_sync
+        == load_config(api.init("plain.toml", recipe=recipe)).config.semi_sync
+    )
+    corpus()
+    assert warnings() == []
+
+
+def test_a_path_stays_text():
+    name = '"$HOME" \\1 [é] # .txt'
+    Path(name).write_text(ENGLISH)
+    assert init("--text", name).data.sources[0].prepare_from == name
+
+
+def test_each_file_of_a_folder_is_a_document_and_pictures_are_skipped(capsys):
+    Path("texts/test").mkdir(parents=True)
+    for name in ("README.md", "blood test.md", "train.py", "test/test.py"):
+        Path("texts", name).write_text(ENGLISH)
+    Path("texts/__init__.py").touch()
+    Path("texts/plot.PNG").write_bytes(bytes(99))
+    init("--text", "texts")
+    assert "skipped 1 file(s) without plain text (.png)" in capsys.readouterr().out
+    assert corpus().manifest.counts.documents == 4
+    assert corpus().manifest.counts.documents == 4, "the stored corpus is recognized"
+
+
+def test_a_column_of_any_name_reaches_the_corpus():
+    Path("rows.jsonl").write_text(f"{json.dumps({'content': ENGLISH})}\n" * 3)
+    init("--text", "rows.jsonl", "--text-key", "content")
+    assert corpus().manifest.counts.documents == 3
+
+
+def test_another_length_or_tokenizer_gets_its_own_corpus():
+    init("--text", "notes.txt")
+    first = corpus()
+    assert f'"{first.path}"' in Path("run.toml").read_text()
+    assert corpus("--training.seq_len=24").manifest.seq_len == 24
+    assert corpus("--model.hf_assets_path=base").vocab_size == 2048
+    assert corpus().digest == first.digest
+
+
+def test_a_tokenizer_for_another_language_gets_a_warning(capsys):
+    Path("notes.txt").write_text(KOREAN)
+    init("--text", "notes.txt", "--tokenizer", "bundled:bpe2048")
+    assert "warning: the tokenizer splits" in capsys.readouterr().out
+
+
+def test_a_pretrained_model_brings_its_shape_tokenizer_and_rate():
+    config = init("--text", "notes.txt", "--model", "base")
+    assert (config.model.n_layers, config.model.hf_assets_path, config.optimizer.lr) == (4, "base", 5e-5)
+    assert warnings() == []
+    assert "only the first 1 of 4 layers" in warnings("--model.n_layers=1")[0]
+
+
+@pytest.mark.parametrize(
+    "arguments, message",
+    [
+        ("--text absent.txt", "no file or folder absent.txt"),
+        ("--text two\nlines", "give the path"),
+        ("--text rows.jsonl", "--text-key"),
+        ("--text rows.jsonl --text-key body", "too few"),
+        ("--text blank.txt", "holds no text"),
+        ("--text header.csv", "holds no text"),
+        ("--text .", "would become part of the text"),
+        ("--text notes.txt --text-key body", "without columns"),
+        ("--text notes.txt --model absent", "there is no folder"),
+        ("--text notes.txt --model .", "config.json"),
+        ("--text notes.txt --tokenizer .", "no tokenizer.json"),
+        ("--model base", "--text: is needed"),
+        ("llama3_8b --text notes.txt", "does not tokenize text"),
+        ("--list --text notes.txt", "writes no file"),
+    ],
+)
+def test_unusable_inputs_are_refused_before_anything_is_written(arguments, message, capsys):
+    Path("rows.jsonl").write_text('{"body": "Some words."}\n')
+    Path("blank.txt").write_text(" \n")
+    Path("header.csv").write_text("id,text\n")
+    before = set(Path().iterdir())
+    assert dispatch(["init", *arguments.split(" ")]) == 2
+    assert message in capsys.readouterr().err
+    assert set(Path().iterdir()) == before
+
+
+def test_a_script_keeps_the_file_that_the_previous_release_wrote_for_its_text():
+    earlier = recipes()["quickstart"].replace("bundled:kjv", "notes.txt")
+    Path("run.toml").write_text(earlier)
+    assert api.init("run.toml", text="notes.txt").read_text() == earlier

@@ -1,0 +1,101 @@
+"""``torchtitan-diloco generate``: continue a prompt with a run's global model."""
+
+import math
+import sys
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any
+
+import tyro
+
+from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
+from torchtitan_diloco.cli.export import is_export, select
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.signals import interruptible
+
+
+@dataclass(kw_only=True, slots=True)
+class Generate:
+    """Continue a prompt with the global parameters in a run's latest checkpoint, and print the whole text.
+
+    The command exports the model to $TMPDIR and runs it with `transformers`, on a GPU if there is one. For a large model or
+    many prompts, export once and give that folder.
+    """
+
+    run: Annotated[Path, tyro.conf.Positional, shown("RUN")]
+    """The run's folder or TOML file, the folder of its hub or of one milestone, or a Hugging Face export."""
+    prompt: Annotated[str, shown("TEXT")]
+    """The text to continue. No chat template is applied."""
+    max_new_tokens: Annotated[int, shown("N")] = 50
+    """The most tokens to add."""
+    temperature: Annotated[float, shown("T")] = 0.8
+    """Randomness of the choice among the 50 likeliest tokens. With 0, the likeliest one is taken."""
+    seed: Annotated[int, shown("N")] = 0
+    """Seed of that choice."""
+    island: Annotated[int | None, shown("N", "the most advanced"), ISLAND_ID] = None
+    """The island whose checkpoint is read."""
+    step: Annotated[int | None, shown("STEP", "the latest")] = None
+    """Step of the checkpoint or milestone."""
+
+
+PARSER = Parser[Generate]("generate", Generate)
+
+
+def generate(options: Generate) -> str:
+    """Return the prompt and its continuation. Raises UserError."""
+    if not options.prompt:
+        raise UserError("--prompt: is empty; give the beginning of a text")
+    if options.max_new_tokens < 1:
+        raise UserError(f"--max-new-tokens: must be at least 1, not {options.max_new_tokens}")
+    if not 0 <= options.temperature < math.inf:
+        raise UserError(f"--temperature: must be a number of at least 0, not {options.temperature}")
+    if find_spec("transformers") is None:
+        raise UserError(
+            'generate needs transformers; run `pip install -c constraints.txt ".[transformers]"` in the checkout'
+        )
+    if is_export(options.run):
+        if (options.island, options.step) != (None, None):
+            raise UserError(f"--island and --step: {options.run} is an export of one model; leave them out")
+        return _continue(options.run, options)
+    chosen, config = select(options.run, None, options.island, options.step, False)
+    from torchtitan_diloco.export import export
+
+    with interruptible(), TemporaryDirectory(prefix="torchtitan-diloco-") as scratch:
+        folder = Path(scratch, "model")
+        for warning in export(chosen, config, folder, "hf", "float32").warnings:
+            print(f"warning: {warning}", file=sys.stderr)
+        return _continue(folder, options)
+
+
+def _continue(folder: Path, options: Generate) -> str:
+    import torch
+    import transformers
+
+    transformers.logging.disable_progress_bar()
+    try:
+        tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        model: Any = transformers.AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=False)
+    except (OSError, ValueError) as error:
+        raise UserError(
+            f"RUN: transformers cannot load the model of {options.run} ({error}); see docs/guides/models.md#export"
+        ) from error
+    model.to("cuda" if torch.cuda.is_available() else "cpu")
+    sampling = {"temperature": options.temperature, "top_k": 50, "top_p": 1.0} if options.temperature else {}
+    torch.manual_seed(options.seed % (1 << 64))
+    (ids,) = model.generate(
+        **tokenizer(options.prompt, return_tensors="pt").to(model.device),
+        max_new_tokens=options.max_new_tokens,
+        pad_token_id=tokenizer.eos_token_id,
+        do_sample=bool(sampling),
+        **sampling,
+    )
+    return str(tokenizer.decode(ids, skip_special_tokens=True))
+
+
+def main(argv: list[str]) -> int:
+    """Returns 0. Raises UserError."""
+    options, _ = PARSER.parse(argv)
+    print(generate(options))
+    return 0

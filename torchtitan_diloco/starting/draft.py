@@ -1,0 +1,90 @@
+"""A run's file while it is being built."""
+
+import re
+import tomllib
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from torchtitan_diloco.config.parsing.toml_lines import key_lines
+from torchtitan_diloco.errors import UserError
+
+_COMMENT = re.compile(r'\s# ([^"]*)$')
+
+
+class Draft:
+    """Settings by dotted key, each with an optional comment. An unchanged draft gives its recipe's own text.
+
+    Attributes:
+        output: The TOML file to write.
+        command: The command that runs it.
+        files: The contents of other files that it needs, such as a new tokenizer's.
+        remarks: Lines that tell the user what was found and chosen.
+    """
+
+    def __init__(self, recipe: str, output: Path) -> None:
+        lines = recipe.split("\n")
+        self.output = output
+        self.command = lines[0].removeprefix("# ")
+        self.files: dict[Path, str] = {}
+        self.remarks: list[str] = []
+        self._recipe = recipe
+        self._document = tomllib.loads(recipe)
+        self._comments = {
+            path: found[1]
+            for path, number in key_lines(recipe).items()
+            if (found := _COMMENT.search(lines[number - 1]))
+        }
+
+    def get(self, key: str, default: Any = None) -> Any:
+        *tables, name = key.split(".")
+        node = self._document
+        for table in tables:
+            node = node.get(table, {})
+        return node.get(name, default)
+
+    def put(self, key: str, value: Any, comment: str = "") -> None:
+        """Set a key or a whole table, and drop the comments on its earlier value."""
+        path = tuple(key.split("."))
+        node = self._document
+        for table in path[:-1]:
+            node = node.setdefault(table, {})
+        node[path[-1]] = value
+        self._comments = {at: text for at, text in self._comments.items() if at[: len(path)] != path}
+        self._comments[path] = comment
+
+    def toml(self) -> str:
+        if self._document == tomllib.loads(self._recipe):
+            return self._recipe
+        text = tomli_w.dumps(self._document)
+        lines = text.split("\n")
+        for path, number in key_lines(text).items():
+            if comment := self._comments.get(path):
+                lines[number - 1] += f" # {comment}"
+        return "\n".join([f"# {self.command}", "", *lines])
+
+    def write(self) -> None:
+        """Create the files that do not exist with these contents yet. Raises UserError, and then leaves none of them."""
+        with ExitStack() as undo:
+            for path, text in {self.output: self.toml(), **self.files}.items():
+                try:
+                    if path.is_file() and path.read_bytes() == text.encode():
+                        continue
+                    if path != self.output:
+                        path.parent.mkdir(exist_ok=True)
+                    path.touch(exist_ok=False)
+                    undo.callback(path.unlink)
+                    path.write_text(text, encoding="utf-8")
+                except FileExistsError:
+                    raise already_exists(path) from None
+                except OSError as error:
+                    raise UserError(
+                        f"cannot write {path}: {error.strerror}; choose another file with --output"
+                    ) from None
+            undo.pop_all()
+
+
+def already_exists(path: Path) -> UserError:
+    return UserError(f"{path} already exists; choose another file with --output")

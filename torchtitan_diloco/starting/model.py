@@ -1,0 +1,49 @@
+"""Let a draft continue a pretrained Hugging Face model."""
+
+import os
+import re
+from pathlib import Path
+
+from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.parsing.expansion import as_written
+from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME, download
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.starting.draft import Draft
+
+LR_TIMES_WIDTH = 0.03
+"""A cautious rule of thumb for tiny batches: 5e-5 at a width of 576, and 7e-6 at 4096."""
+
+
+def use_pretrained(draft: Draft, given: str) -> str:
+    """Set the shape, the weights and the learning rate, and return the model's folder. Raises UserError."""
+    folder = os.path.expanduser(given)
+    is_remote = not os.path.isdir(folder)
+    if is_remote:
+        if not re.fullmatch(HUB_NAME, given):
+            raise UserError(
+                f"--model: there is no folder {given!r}; give a model's folder, or its Hub name as OWNER/NAME"
+            )
+        folder = download(given, [hf_config.FILE], "--model")
+    try:
+        shape = hf_config.model_settings(Path(folder))
+    except UserError as error:
+        raise UserError(f"--model: {error}") from error
+    if is_remote:  # only now, since the weights are large
+        folder = download(given, [hf_config.FILE, *ASSETS, "model*.safetensors*"], "--model")
+    if not any(Path(folder).glob("*.safetensors")):
+        raise UserError(
+            f"--model: {given} has no safetensors weights; save it again with transformers' save_pretrained"
+        )
+    lr = float(f"{LR_TIMES_WIDTH / shape['model.dim']:.0e}")
+    draft.put("model", {})
+    draft.put("model.hf_config", as_written(folder), "the shape")
+    draft.put("checkpoint.enable", True)
+    draft.put("checkpoint.keep_latest_k", 2)
+    draft.put("checkpoint.initial_load_path", as_written(folder), "the weights")
+    draft.put("checkpoint.initial_load_in_hf", True)
+    draft.put("optimizer.lr", lr, "low, to keep what the model has learned")
+    draft.put("training.seq_len", min(draft.get("training.seq_len"), shape["model.max_seq_len"]))
+    draft.remarks.append(
+        f"Model: {given} with all {shape['model.n_layers']} layers, at a learning rate of {lr:g}."
+    )
+    return folder
