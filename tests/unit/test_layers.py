@@ -85,7 +85,7 @@ FAST = (
     "__init__",
     "__main__",
 )
-SLOW_IMPORTS = {"torch", "numba", "torchtitan", "torchft", "torchdata", "datasets"}
+SLOW_IMPORTS = {"torch", "numba", "torchtitan", "torchft", "torchdata", "datasets", "transformers"}
 PURE_FORBIDDEN = ("torch.distributed", "torchtitan", "torchft", "torchdata")
 
 
@@ -216,7 +216,8 @@ def test_the_package_uses_no_released_alias():
 
 
 def declared_requirements() -> dict[str, Requirement]:
-    lines = tomllib.loads((ROOT.parent / "pyproject.toml").read_text())["project"]["dependencies"]
+    project = tomllib.loads((ROOT.parent / "pyproject.toml").read_text())["project"]
+    lines = [*project["dependencies"], *project["optional-dependencies"]["transformers"]]
     return {each.name.replace("-", "_"): each for each in map(Requirement, lines)}
 
 

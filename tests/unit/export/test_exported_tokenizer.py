@@ -9,7 +9,7 @@ from tokenizers import Tokenizer, processors
 
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.catalog import flavor_shape
-from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, tokenizer_sha256
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, tokenizer_sha256, training_folder
 from torchtitan_diloco.export.hf_assets import write_assets
 
 BOS, EOS = "<|begin_of_text|>", "<|end_of_text|>"
@@ -29,7 +29,10 @@ def save_tokenizer(folder: Path, settings: dict, template: str = "") -> Path:
 
 def exported(source: Path, model: str = "llama3", add_bos: bool = True) -> Path:
     (folder := source.with_name(f"{source.name}-hf")).mkdir()
-    assert write_assets(source, folder, flavor_shape(model, "debugmodel"), "float32", add_bos) == []
+    notes = write_assets(source, folder, flavor_shape(model, "debugmodel"), "float32", add_bos)
+    files = (one / "tokenizer.json" for one in (training_folder(source, ""), folder))
+    first_ids = {Tokenizer.from_file(str(file)).encode(TEXT).ids[0] for file in files}
+    assert ["BOS" in note for note in notes] == [True] * (len(first_ids) - 1)
     return folder
 
 

@@ -66,6 +66,6 @@ def test_an_earlier_record_is_completed_from_the_corpus_or_gives_a_warning(
     with monkeypatch.context() as earlier:
         earlier.setattr(model_record, "BOS", "unknown to this release")
         run = train(tmp_path, bos=False)
-    assert prompt_start(run) == [] and "BOS" not in "".join(capsys.readouterr())
+    assert prompt_start(run) == [] and "does not record" not in "".join(capsys.readouterr())
     shutil.rmtree(run / "web")
     assert prompt_start(run, "later") == [0] and "does not record whether" in "".join(capsys.readouterr())
