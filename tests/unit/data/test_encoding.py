@@ -58,4 +58,5 @@ def test_pieces_give_the_same_corpus(
     messages: list[str] = []
     assert prepare(inputs, "bundled:bpe2048", 8, tmp_path / "pieces", jobs=1, report=messages.append) == whole
     assert f"warning: {inputs[1]} holds no documents" in messages
-    assert messages[-1].startswith("skipped 1 record")
+    assert messages[-2].startswith("skipped 1 record")
+    assert messages[-1].endswith("give --format file")

@@ -42,7 +42,7 @@ def run_file(tmp_path, tokenizer_dir, monkeypatch):
 
 
 def write_sequences(name: str, count: int) -> None:
-    write_tokens(Path(name), [[5] * (count * SEQ_LEN) + [EOS]])
+    write_tokens(Path(name), [[5, 6] * (count * SEQ_LEN // 2) + [EOS]])
 
 
 def uses(file: str, overrides: str = ""):
