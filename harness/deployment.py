@@ -90,6 +90,9 @@ class StoredLog(ResultLog):
         entry.on_disk = True
         super().append(entry, state)
 
+    def release(self, before):
+        """No entry is only in memory."""
+
     def _remove(self, parent):
         self._entries.pop(parent, None)
 

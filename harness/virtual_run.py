@@ -31,6 +31,12 @@ class ScriptedClient(VirtualClient):
         self._uploads_s[header.slot] = self._script(header)
         super().submit(header, payload)
 
+    def advance(self) -> bool:
+        """Ask for no receipts, which is slow with many islands. The log is unbounded, so its records suffice."""
+        for number in self._slots.submissions(uploaded=True):
+            self.forget(number)
+        return super().advance()
+
     def upload_s(self, number: int) -> float:
         return self._uploads_s[number]
 

@@ -19,7 +19,8 @@ def test_the_slowest_site_keeps_training_and_its_work_is_merged(recipe, tmp_path
     calendar = {island: [(0, math.inf)] for island in range(3)}
     with simulate(tmp_path, calendar, hardware=Hardware((2.0,), 10.0), file=RECIPE.with_stem(recipe)) as run:
         run.run_until(HOUR_S, run.merged.__len__)
-        run.clock.run(2 * run.plan.interval_s)
+        # The first slots do not wait for a site that has yet to report a step time.
+        run.clock.run(4 * run.plan.interval_s)
         began = run.clock.now
         run.clock.run(8 * run.plan.interval_s)
         slowest = max(run.sites, key=lambda site: site.step_s)
