@@ -42,6 +42,13 @@ class Backlog:
         state = self._hub.run.state
         self._began, self._cpu_before, self._slot = self._hub.now(), self._cpu_s(), state.slot if state else 0
         self._samples, self._backlogged, self._causes = 0, 0, Counter[str]()
+        self._held = 0  # samples in which pacing kept a due slot out of the backlog
+        self._syncs_before = self._syncs()
+
+    def _syncs(self) -> float:
+        """Return the mean number of merges of a fragment."""
+        state = self._hub.run.state
+        return sum(held.version for held in state.states) / len(state.states) if state else 0.0
 
     def sample(self, is_waiting_for_disk: bool, is_sending: bool) -> None:
         """Call every ``SAMPLE_S``, from the event loop."""
@@ -55,8 +62,10 @@ class Backlog:
         self._causes[cause] += bool(cause)
         if hub.rounds is None:
             self._backlogged += bool(cause)
+        elif len(hub.rounds.announced) + len(hub.run.open) >= len(state.states):
+            self._backlogged += 1
         else:
-            self._backlogged += len(hub.rounds.announced) + len(hub.run.open) >= len(state.states)
+            self._held += hub.now() < hub.rounds.held_until
         elapsed_s = hub.now() - self._began
         if elapsed_s >= (WINDOW_S if state.slot - self._slot >= len(state.states) else LONGEST_WINDOW_S):
             self.alert = self._judge(elapsed_s)
@@ -83,6 +92,12 @@ class Backlog:
             limit = min(MOST_BUSY, hidden + WAITING)
             if hidden > 1:  # slots overlap each other, so only the slowest stage can hold them up
                 backlogged = count
+        else:
+            # Held slots count only if the hub's own work would not fit into the sync interval without pacing either.
+            own_s = elapsed_s * (self._causes["CPU"] + self._causes["disk"]) / self._samples
+            syncs = self._syncs() - self._syncs_before
+            if own_s > syncs * self._hub.rounds.pacing.interval_s(run.state.slot):
+                backlogged += self._held
         if backlogged < limit * self._samples or count < CAUSE * self._samples:
             return ""
         activity = {"CPU": "merging", "disk": "waiting for writes", "link": "waiting for transfers"}[cause]

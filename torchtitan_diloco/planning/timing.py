@@ -14,6 +14,7 @@ import math
 import statistics
 from dataclasses import dataclass, replace
 
+from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.config.validation.codec import SPARSE
 from torchtitan_diloco.outer.merge.cost import RDA_S
 from torchtitan_diloco.outer.stretch import GAIN, longest_gap
@@ -24,6 +25,7 @@ from torchtitan_diloco.planning.merging import merge_cost
 from torchtitan_diloco.planning.saving import saves
 from torchtitan_diloco.planning.scenario import COPY_RATE, Island, Scenario
 from torchtitan_diloco.planning.traffic import FLOAT32, codec_bytes, fragment_count, traffic
+from torchtitan_diloco.sites.network import kind_at
 
 TCP_EFFICIENCY = 1448 / 1514
 """Payload share of an Ethernet frame."""
@@ -144,8 +146,7 @@ def _without_saves(scenario: Scenario) -> Timing:
     following_s = max(following_period_s(scenario, island) for island in islands)
     if never_waits:
         periods, interval = busy, min(busy) if sync.traits.hub_clock else max(busy)
-        # Slots of different fragments are pipelined, so the slowest stage sets the pace.
-        sync_period = max(interval, exchange_s, hub_s, slots * max(causes.values(), default=0), following_s)
+        sync_period = max(interval, hub_s, _pipelined_s(causes, slots), following_s)
     else:
         stalls = (_stall_s(scenario, island, exchange_s, slots) for island in islands)
         interval = sync_period = max(slots * exchange_s, hub_s, *map(sum, zip(busy, stalls, strict=True)))
@@ -170,23 +171,35 @@ def _without_saves(scenario: Scenario) -> Timing:
     return _bounded(scenario, timing) if sync.traits.hub_clock else timing
 
 
+def _pipelined_s(causes: dict[str, float], slots: int) -> float:
+    """Return the time of a sync interval's exchanges. They are pipelined, so the slowest stage sets the pace."""
+    return max(sum(causes.values()), slots * max(causes.values(), default=0))
+
+
 def _bounded(scenario: Scenario, timing: Timing) -> Timing:
-    """Limit the hub's wait for slow links. It can still merge no faster than it serves the island with the best one."""
-    period_s = timing.sync_period_s
-    longest_s = timing.interval_s * longest_stretch(scenario)
-    best = max(scenario.islands, key=lambda island: island.link.rate)
-    if period_s > longest_s and any(island.link.rate < best.link.rate for island in scenario.islands):
-        alike = tuple(replace(island, link=best.link) for island in scenario.islands)
-        shortest_s = _without_saves(replace(scenario, islands=alike)).sync_period_s
-        period_s = min(period_s, max(longest_s, shortest_s))
+    """Limit the hub's wait for slow islands. It can still merge no faster than it serves the one with the best link."""
+    limits = [timing.interval_s * longest_stretch(scenario, island) for island in scenario.islands]
+    if timing.sync_period_s <= min(limits):
+        return replace(timing, needed_period_s=timing.sync_period_s)
+    slots = fragment_count(scenario.config.semi_sync)
+    served = []
+    awaited = []
+    for island, limit_s in zip(scenario.islands, limits, strict=True):
+        alike = tuple(replace(each, link=island.link) for each in scenario.islands)
+        served.append(_pipelined_s(_exchange(replace(scenario, islands=alike), slots), slots))
+        needed_s = max(served[-1], following_period_s(scenario, island))
+        awaited.append(min(needed_s, limit_s))
+    hub_s = timing.hub_core_s / scenario.merge_threads
+    period_s = min(timing.sync_period_s, max(timing.interval_s, hub_s, min(served), *awaited))
     return replace(timing, sync_period_s=period_s, needed_period_s=timing.sync_period_s)
 
 
-def longest_stretch(scenario: Scenario) -> float:
-    """Return the largest factor by which the hub lengthens the sync interval. It cannot see its workers' transfers."""
+def longest_stretch(scenario: Scenario, island: Island) -> float:
+    """Return the most that the hub stretches the interval for an island. It sees no transfers of workers or spools."""
     sync = scenario.config.semi_sync
     hub = scenario.config.syncer
-    if not sync.traits.hub_clock or hub.workers or hub.worker_urls:
+    has_spool = transport_traits(kind_at(island.config, island.job.profile)).hub_files
+    if not sync.traits.hub_clock or has_spool or hub.workers or hub.worker_urls:
         return 1.0
     return fragment_count(sync) * longest_gap(hub.max_stretch, 1 / fragment_count(sync))
 
@@ -239,7 +252,7 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -
     if traits.hub_clock:  # the fastest of the others sets the pace
         interval_s = sorted(each.compute_s for each in scenario.islands)[_is_fastest(scenario, island)]
     shortest_s = max(interval_s, timing.sync_period_s)
-    longest_s = max(interval_s * longest_stretch(scenario), shortest_s)
+    longest_s = max(interval_s * longest_stretch(scenario, island), shortest_s)
 
     def paced_s(own_s: float) -> float:
         """Return the sync interval while the joiner takes ``own_s`` for the bytes of one interval's results."""
@@ -251,11 +264,11 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -
     rate = min(*limits.values(), max(left, hub_rate / (others + 1)))
     state_s = state_bytes / rate
     replay_s = _replay_s(scenario, island, rate)
-    # Each later download fetches the intervals that were committed during the previous one, or the state again.
+    # Each later download fetches the intervals that were committed during the previous one, or the state if it is smaller.
     total_s = state_s
     missed = state_s / paced_s(results / rate)
     for _ in range(JOIN_DOWNLOADS - 1):
-        download_s = min(missed * replay_s, state_s)
+        download_s = state_s if missed * results > state_bytes else missed * replay_s
         total_s += download_s
         missed = download_s / paced_s(replay_s)
     return total_s

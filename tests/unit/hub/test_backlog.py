@@ -2,6 +2,7 @@
 
 import os
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,6 +11,8 @@ from tests.helpers.hub_requests import Clock, a_hub, a_run
 from tests.helpers.timeouts import until
 from torchtitan_diloco.hub import backlog, reports
 from torchtitan_diloco.hub.backlog import Backlog
+from torchtitan_diloco.hub.core.membership import Flow
+from torchtitan_diloco.hub.core.pacing import Pacing
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
@@ -23,9 +26,9 @@ STEP_S = SLOT_S / 2
 class Simulation:
     """The real coordinator and one island on a virtual clock. Slots take the given seconds."""
 
-    def __init__(self, method, load=0.1, **settings):
+    def __init__(self, method, load=0.1, max_stretch=4.0, **settings):
         self.clock, self.is_decoupled = Clock(), method == "decoupled"
-        self.hub = a_hub(self.clock, lease_s=1e6, hang_s=1e6)
+        self.hub = a_hub(self.clock, lease_s=1e6, hang_s=1e6, max_stretch=max_stretch)
         (self.island,) = a_run(
             self.hub, 1, **{"semi_sync.method": method, "semi_sync.num_islands": 1}, **settings
         )
@@ -37,6 +40,8 @@ class Simulation:
             self.clock.t += 1
             step = int((self.clock.t - self.began) / STEP_S) * self.is_decoupled
             self.hub.beat(self.island.member, step, self.island.state.slot, 0.0, STEP_S)
+            if sending:
+                self.hub.membership.transferred(self.island.member, "download", 0)
             self.hub.tick()
             self.backlog.sample(disk, sending)
 
@@ -75,6 +80,39 @@ def test_the_alert_names_the_cause_and_ends_when_the_hub_keeps_up_again(cause, m
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
 def test_a_busy_hub_that_keeps_up_raises_no_alert(method):
     assert Simulation(method).run(link=8, cpu=8) == ""
+
+
+def test_pacing_does_not_hide_a_slow_hub():
+    assert Simulation("decoupled").run(cpu=25, download=10).startswith("its CPU does not keep up")
+
+
+def test_pacing_is_no_fault_of_a_hub_that_would_keep_up():
+    assert Simulation("decoupled").run(cpu=15, download=25) == ""
+
+
+def test_a_slow_hub_does_not_blame_a_site():
+    simulation = Simulation("decoupled", max_stretch=1.2)
+    assert simulation.run(cpu=35, download=1).startswith("its CPU does not keep up")
+    assert simulation.backlog.slow_sites == ""
+
+
+@pytest.mark.parametrize("missing", [1, 2])
+def test_with_one_fragment_a_site_is_behind_only_if_it_lacks_more_than_the_newest_result(missing):
+    clock = Clock()
+    flow = Flow()
+    site = Mock(step_s=STEP_S, lease_s=None, flows={"download": flow})
+    hub = Mock(now=clock, timeouts=Timeouts(max_stretch=1.2))
+    hub.run.spec.sizes = (100,)
+    hub.run.clock = Mock(fragments=1, every=lambda _: 4, fragment_of=lambda _: 0)
+    hub.membership.alive.return_value = hub.membership.all.return_value = [site]
+    pacing = Pacing(hub)
+    for slot in range(20):
+        clock.t += 70
+        flow.add(100, clock.t)
+        pacing.committed(Mock(slot=slot, nbytes=100))
+        site.slot = slot + 1 - missing
+        pacing.passed("download", slot + 1, pacing.lagging(0))
+    assert bool(pacing.alert()) == (missing > 1)
 
 
 def test_downloads_count_where_islands_wait_for_them():

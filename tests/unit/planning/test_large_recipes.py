@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.planning import timing
 from torchtitan_diloco.planning.estimate import estimate
 from torchtitan_diloco.planning.link import parse_link
 from torchtitan_diloco.planning.model_size import parameter_count
@@ -52,6 +53,22 @@ def test_a_rejoin_shares_the_hubs_link_with_the_results(hub_gbit, minutes):
     plan = estimate(documented_scenario(config, hub_rate=hub_gbit * 1e9 / 8))
     # The state alone takes 8. While the fastest site joins, the others commit fewer results.
     assert [round(island.rejoin_s / 60) for island in plan.islands] == minutes
+
+
+def test_the_wait_for_slow_outer_steps_is_bounded_on_equal_links(monkeypatch):
+    monkeypatch.setattr(timing, "apply_s", lambda *_: 2000.0)
+    plan = timing.predict(documented_scenario(load_config(RECIPES[2]).config))
+    assert plan.sync_period_s == pytest.approx(4 * plan.interval_s, rel=0.01)
+    assert plan.needed_period_s > 2000
+
+
+@pytest.mark.parametrize("kind, stretch", [("hub", 4), ("spool", 1)])
+def test_the_hub_does_not_wait_for_a_spool(kind, stretch):
+    links = [parse_link(f"{rate},25ms") for rate in ("2Gbit", "2Gbit", "70Mbit")]
+    scenario = build_scenario(load_config(RECIPES[2]).config, links, merge_threads=4, hub_rate=1e9)
+    scenario.islands[2].config.transport.kind = kind
+    plan = timing.predict(scenario)
+    assert plan.sync_period_s == pytest.approx(stretch * plan.interval_s, rel=0.01)
 
 
 @pytest.mark.slow

@@ -45,17 +45,28 @@ class LogReader:
         self._progress: dict[str, tuple[OuterState, list[Replayed]]] = {}  # of an interrupted catch-up
         self.may_skip = True
         """Whether the state may replace results that the log still holds."""
+        self._has_taken_state = False  # and has not been level with the hub since
         self._timed = 0
         # Both are per byte of a result.
         self._download = UsualDuration()
         self._outer_step = UsualDuration()
+
+    def took_state(self) -> None:
+        """Prefer the log until the island is level, or each download's backlog could cause the next download."""
+        self._has_taken_state = True
+
+    def polled(self, state: OuterState, entries: Sequence[Mapping[str, Any]] | None) -> None:
+        """Note the hub's whole reply to a request for the log. One sync interval of entries counts as level."""
+        if entries is not None and len(entries) <= len(state.states):
+            self._has_taken_state = False
 
     def is_slower(self, state: OuterState, entries: Sequence[Mapping[str, Any]]) -> bool:
         """Whether to download the state instead of replaying ``entries``, judging by the latest results.
 
         The hub has compared the bytes. But each result also takes an outer step, which can outlast its download.
         """
-        if not self.may_skip or self._timed < MEASURED or len(entries) <= len(state.states):
+        may_skip = self.may_skip and not self._has_taken_state
+        if not may_skip or self._timed < MEASURED or len(entries) <= len(state.states):
             return False
         log_bytes = sum(int(entry["record"].get("nbytes", 0)) for entry in entries)
         log_s = log_bytes * (self._download.seconds + self._outer_step.seconds)

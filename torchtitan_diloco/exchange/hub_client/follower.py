@@ -114,6 +114,7 @@ class Follower:
         state = self._view.state.copy()
         transport.resubmit_lost()
         entries = transport.long_poll("/log", PollLog(state_key(state.describe())).to_json())["entries"]
+        transport.log.polled(state, entries)
         for i, entry in enumerate(entries or ()):
             if not self._is_allowed(entry["record"]["slot"]):
                 return

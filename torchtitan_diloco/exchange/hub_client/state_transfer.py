@@ -130,6 +130,7 @@ class StateTransfer:
             received = self._replay(state, state_key(offered.state), joining=joining) if offered.log else 0
             if state.describe() != offered.state:
                 received += self._downloader.take(state, offered.to_json(), get, joining, self._clock)
+                self.log.took_state()
         except ValueError as error:
             self._connection.set_progress(last_progress)  # a corrupt state is discarded, so it is no progress
             raise Unreachable(f"the hub's state arrived damaged: {error}") from error
@@ -150,7 +151,11 @@ class StateTransfer:
         """Bring ``state`` to the one named ``target`` if the result log is the quicker way. Return the bytes."""
 
         def request(start: str) -> Any:
-            return self._connection.ask("POST", "/log", PollLog(start, target).to_json(), wait=0)["entries"]
+            entries = self._connection.ask("POST", "/log", PollLog(start, target).to_json(), wait=0)[
+                "entries"
+            ]
+            self.log.polled(state, entries)
+            return entries
 
         if not joining:
             return sum(each.outcome.bytes_received for each in self.log.catch_up(state, target, request))

@@ -24,10 +24,13 @@ class Pacing:
     def __init__(self, hub: HubContext) -> None:
         self._hub = hub
         self._results: dict[int, SlotRecord] = {}  # the latest of each fragment
+        self._commits: list[tuple[int, float]] = []  # slot and time, for two results of each fragment
         self._passed_at = {"download": -math.inf, "upload": -math.inf}  # the latest announcement and merge
 
     def committed(self, record: SlotRecord) -> None:
         self._results[self._hub.run.clock.fragment_of(record.slot)] = record
+        self._commits.append((record.slot, self._hub.now()))
+        del self._commits[: -2 * self._hub.run.clock.fragments]
 
     def lagging(self, fragment: int) -> list[MemberEntry]:
         """List the members and joiners that lack a fragment's latest result, and are not gaining on the hub."""
@@ -54,7 +57,8 @@ class Pacing:
         for entry in self._hub.membership.all():
             entry.flows[direction].since_slot = 0
         for entry in self._moving(direction, slot, late):
-            self._measure(entry, direction, slot)
+            if direction == "upload" or self._lacks_old_result(entry, slot):
+                self._measure(entry, direction, slot)
 
     def alert(self) -> str:
         """Describe the links that are too slow even for the longest interval; "" if there are none."""
@@ -71,12 +75,12 @@ class Pacing:
 
     def _moving(self, direction: Direction, slot: int, late: list[MemberEntry]) -> list[MemberEntry]:
         """Leave out stalled transfers, and spools, whose delay is the mirror's period and not a lack of bandwidth."""
-        if not late or not (interval_s := self._interval_s(slot)):
+        if not late or not (interval_s := self.interval_s(slot)):
             return []
         since = self._hub.now() - max(interval_s, self._gap_s(slot))
         return [entry for entry in late if entry.lease_s is None and entry.flows[direction].moved_at > since]
 
-    def _interval_s(self, slot: int) -> float:
+    def interval_s(self, slot: int) -> float:
         """Return the time of ``sync_every`` steps of the fastest island, or 0 if none is training."""
         times = [entry.step_s for entry in self._hub.membership.alive() if entry.step_s]
         return self._hub.run.clock.every(slot) * min(times, default=0.0)
@@ -87,7 +91,12 @@ class Pacing:
         return sizes[slot % len(sizes)] / sum(sizes)
 
     def _gap_s(self, slot: int) -> float:
-        return self._interval_s(slot) * longest_gap(self._hub.timeouts.max_stretch, self._share(slot))
+        return self.interval_s(slot) * longest_gap(self._hub.timeouts.max_stretch, self._share(slot))
+
+    def _lacks_old_result(self, entry: MemberEntry, slot: int) -> bool:
+        """Whether the island has had the time to download a result that it lacks. A slow hub uses up the wait itself."""
+        before = self._hub.now() - self._gap_s(slot)
+        return any(entry.slot <= committed and at <= before for committed, at in self._commits)
 
     def _measure(self, entry: MemberEntry, direction: Direction, slot: int) -> None:
         """Judge an island's rate once it has been overdue for a whole stretched interval, and for ``MEASURE_S``."""
@@ -105,7 +114,7 @@ class Pacing:
         )
         rate = flow.since_measured / (now - flow.measured_at)
         needed = nbytes / self._gap_s(slot)
-        unstretched = needed * period_s / self._interval_s(slot)
+        unstretched = needed * period_s / self.interval_s(slot)
         text = (
             f"island {entry.member.island} {direction}s {_mbit(rate)}, but needs {_mbit(needed)} at the longest sync "
             f"interval, and {_mbit(unstretched)} at semi_sync.sync_every"

@@ -15,6 +15,7 @@ STALE_MERGES = 2  # per fragment
 STALE_S = 600.0
 SMOOTHING = 0.1
 REMEDY = "check the link, raise semi_sync.sync_every or choose a smaller semi_sync.codec.wire"
+SPOOL_REMEDY = "over a spool, first shorten the mirror's period (every_s in [[hub.mirrors]])"
 
 
 class Uplink:
@@ -68,7 +69,7 @@ class Uplink:
         if is_lasting != self._is_lastingly_stale:
             self._is_lastingly_stale = is_lasting
             text = f"its updates reach {self._address} so late that they keep {discount:.0%} of their weight; {REMEDY}"
-            self._trace.alert("stale", text if is_lasting else "")
+            self._trace.alert("stale", f"{text}; {SPOOL_REMEDY}" if is_lasting else "")
 
     def dropped(self) -> None:
         self._owed = RECOVERED
