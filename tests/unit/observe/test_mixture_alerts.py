@@ -95,3 +95,12 @@ def test_a_report_lists_the_settings_that_differ(tmp_path):
     assert dispatch(["report", str(tmp_path / "a"), str(tmp_path / "b"), "-o", str(page)]) == 0
     assert all(text in page.read_text() for text in ("optimizer.lr", "0.0123", "0.0456"))
     assert "training.steps" not in page.read_text()
+
+
+@pytest.mark.parametrize(
+    "first, training, last, verdict", [(7.6, 5.5, 12.0, "diverged"), (2.5, 0.5, 3.5, "overfits")]
+)
+def test_only_a_pretrained_model_can_overfit_from_its_first_step(tmp_path, first, training, last, verdict):
+    log = EventLog().start().join().train(1, loss=first).event("validation", loss=first)
+    log.train(40, loss=training).event("validation", loss=last).event("end").write(tmp_path)
+    assert [word for word in ("overfits", "diverged") if word in alerts(tmp_path)] == [verdict]

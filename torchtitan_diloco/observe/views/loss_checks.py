@@ -155,6 +155,8 @@ def _basis(summary: Summary) -> object:
 def _overfits(reports: Sequence[IslandReport], samples: Sequence[Sample]) -> bool:
     """Return whether the training loss has fallen while the held-out loss rose. In a divergence, both rise."""
     best = min(samples, key=lambda one: _value(one.value))
+    if best.step <= 1 and _value(best.value) > UNTRAINED:
+        return False  # the global model has learned nothing, whatever the islands learn between syncs
     rise = _value(samples[-1].value) - _value(best.value)
     summary = min(reports, key=lambda report: (not report.summary.latest_losses, report.quiet_s)).summary
     now = fmean(map(_value, summary.latest_losses or [None]))
