@@ -28,7 +28,7 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.storage.ownership import STATE
+from torchtitan_diloco.hub.storage.ownership import STATE, owner_of
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
@@ -232,7 +232,21 @@ def _saved_in(island: Path) -> Path | None:
 
 def _hub_folders(run: Path, config: RunConfig) -> list[Path]:
     """List the places where the hub's folder may be. ``run`` may be that folder itself."""
-    return [run, run / "syncer", *([Path(config.syncer.dir)] if config.syncer.dir else [])]
+    return [run, run / "syncer", *(_own_hub_dirs(run, config) if config.syncer.dir else [])]
+
+
+def _own_hub_dirs(run: Path, config: RunConfig) -> list[Path]:
+    """Return hub.dir or, if a later run has taken that over, the subfolder to which this run's state was moved."""
+    folder = Path(config.syncer.dir)
+    try:
+        run_id = json.loads((run / "run.json").read_bytes())["run_id"]
+        owner = owner_of(folder)
+    except (OSError, ValueError, KeyError, TypeError):  # only `run` gives a run an id
+        return [folder]
+    moved = [one for one in folder.glob("earlier.*") if (was := owner_of(one)) and was.run_id == run_id]
+    # A manually started hub knows only the run's name.
+    is_own = owner is None or owner.run_id in (run_id, config.job.name)
+    return moved or ([folder] if is_own else [])
 
 
 def _hub_milestones(run: Path, config: RunConfig) -> list[Checkpoint]:

@@ -10,6 +10,7 @@ from rich.console import Console
 from tests.helpers.hub_requests import a_hub, a_run, commit
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.export.checkpoints import _hub_folders
 from torchtitan_diloco.hub.storage.ownership import claim, owner_of, set_aside
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.launcher import launch
@@ -101,3 +102,17 @@ def test_a_hub_that_has_kept_nothing_yet_makes_the_folder_nobody_s(tmp_path: Pat
     claim(tmp_path, "a", "a")
     FileStore(tmp_path).close()
     claim(tmp_path, "b", "b")
+
+
+def test_an_export_never_reads_the_next_runs_hub(tmp_path: Path) -> None:
+    hub, config = tmp_path / "hub", RunConfig()
+    config.syncer.dir = str(hub)
+    (tmp_path / "run.json").write_text('{"run_id": "first"}')
+    leave_state(hub, "first")
+    assert hub in _hub_folders(tmp_path, config)
+    set_aside(hub, {"second"}, 0.0)
+    leave_state(hub, "second")
+    (earlier,) = hub.glob("earlier.*")
+    assert _hub_folders(tmp_path, config)[2:] == [earlier]
+    earlier.rename(tmp_path / "gone")
+    assert hub not in _hub_folders(tmp_path, config)
