@@ -1,5 +1,6 @@
 """The parts of the Python API that need no training. See also tests/integration/test_api.py."""
 
+import json
 import math
 import shutil
 import sys
@@ -12,7 +13,8 @@ from tests.helpers.plugins import scratch_packages
 from torchtitan_diloco import api
 from torchtitan_diloco.api.progress import Output
 from torchtitan_diloco.api.reference import page
-from torchtitan_diloco.api.repeats import replace_export
+from torchtitan_diloco.api.repeats import model_inputs, replace_export
+from torchtitan_diloco.checkpoint.model_record import EXPORTED_BY
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.events import Trace
 
@@ -33,7 +35,7 @@ def test_init_can_be_repeated_but_keeps_an_edited_file():
     file = api.init("run.toml")
     assert api.init("run.toml") == file
     file.write_text("# mine")
-    with pytest.raises(api.UserError, match="already exists"):
+    with pytest.raises(api.UserError, match=r"already exists.*api\.train\('run.toml'\)"):
         api.init(file)
     assert file.read_text() == "# mine"
 
@@ -127,16 +129,52 @@ def test_a_notebook_gets_one_bar_that_updates(monkeypatch, capsys):
     assert printed.endswith("\r 50% |############            | 0:00:05, step 20, loss 4.5")
 
 
-def test_an_export_is_replaced_only_on_request_and_without_losing_other_files():
+def write_models(metadata=EXPORTED_BY):
     for name in ("old", "new"):
         Path(name).mkdir()
         Path(name, "model.safetensors").write_text(name)
+        Path(name, "model.safetensors.index.json").write_text(json.dumps({"metadata": metadata}))
+
+
+def test_a_model_that_another_program_saved_is_never_replaced():
+    write_models({"total_size": 3})
+    with pytest.raises(api.UserError, match="not marked as an export"):
+        replace_export(Path("old"), Path("new"), True, {})
+
+
+@pytest.mark.parametrize("key", ["checkpoint.initial_load_path", "model.hf_config", "model.hf_assets_path"])
+def test_the_base_model_is_never_replaced(key):
+    write_models()
+    Path("link").symlink_to("old")
+    Path("run.toml").write_text("[[islands]]\nid = 0\n[[islands]]\nid = 1")
+    config = api.load_config("run.toml").config
+    section, name = key.split(".")
+    setattr(getattr(config, section), name, "link")
+    with pytest.raises(api.UserError, match=key):
+        replace_export(Path("old"), Path("new"), True, model_inputs(config))
+
+
+def test_an_interrupt_between_the_renames_keeps_the_old_export(monkeypatch):
+    def rename(path, target):
+        if path.name == "new":
+            raise KeyboardInterrupt
+        path.replace(target)
+
+    write_models()
+    monkeypatch.setattr(Path, "rename", rename)
+    with pytest.raises(KeyboardInterrupt):
+        replace_export(Path("old"), Path("new"), True, {})
+    assert Path("old/model.safetensors").read_text() == "old"
+
+
+def test_an_export_is_replaced_only_on_request_and_without_losing_other_files():
+    write_models()
     Path("old/card.md").touch()
     for overwrite, message in ((False, "overwrite=True"), (True, "card.md")):
         with pytest.raises(api.UserError, match=message):
-            replace_export(Path("old"), Path("new"), overwrite)
+            replace_export(Path("old"), Path("new"), overwrite, {})
     Path("old/card.md").unlink()
-    replace_export(Path("old"), Path("new"), True)
+    replace_export(Path("old"), Path("new"), True, {})
     assert Path("old/model.safetensors").read_text() == "new"
 
 

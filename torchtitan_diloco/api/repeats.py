@@ -4,18 +4,26 @@ import filecmp
 import json
 import os
 import tomllib
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from torchtitan_diloco.checkpoint.model_record import EXPORTED_BY, RECORD_FILE
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import as_written
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 
 
-def is_earlier_starting_file(file: Path, text: str) -> bool:
-    """Return whether `init` of 0.6.0 wrote ``file`` for this text. A script must be able to resume that run."""
+def is_earlier_starting_file(file: Path, text: str, recipe: str) -> bool:
+    """Return whether `init` of 0.6.0 wrote ``file`` for this text from the TOML ``recipe``. That run must resume."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-        (source,) = tomllib.loads(file.read_text(encoding="utf-8"))["data"]["sources"]
+        written = tomllib.loads(file.read_text(encoding="utf-8"))
+        description = tomllib.loads(recipe)["job"]["description"].replace("the bundled text", "your text")
+        if written["job"]["description"] != description:
+            return False
+        (source,) = written["data"]["sources"]
         return source["path"].endswith("-bpe2048-128") and source["prepare_from"] == as_written(
             os.path.expanduser(text)
         )
@@ -50,14 +58,43 @@ def is_trained(folder: Path, argv: list[str]) -> bool:
     return False
 
 
-def replace_export(old: Path, new: Path, overwrite: bool) -> None:
-    """Make ``old`` hold the export ``new``. A replaced one moves beside ``new``. Raises UserError, and then keeps it."""
+def model_inputs(config: RunConfig) -> dict[str, str]:
+    """Return the paths from which any island takes its weights, shape or tokenizer, each with its setting."""
+    paths = {}
+    for own in (config, *(for_island(config, table.id) for table in config.islands)):
+        paths[own.model.hf_assets_path] = "model.hf_assets_path"
+        paths[own.model.hf_config or ""] = "model.hf_config"
+        paths[own.checkpoint.initial_load_path or ""] = "checkpoint.initial_load_path"
+    paths.pop("", None)
+    return paths
+
+
+def is_own_export(folder: Path) -> bool:
+    """Return whether this package wrote the weights in ``folder``, as opposed to ``save_pretrained`` or a download."""
+    with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+        index = json.loads((folder / "model.safetensors.index.json").read_bytes())
+        return bool(EXPORTED_BY.items() <= index["metadata"].items())
+    return (folder / RECORD_FILE).is_file()
+
+
+def replace_export(old: Path, new: Path, overwrite: bool, inputs: Mapping[str, str]) -> None:
+    """Make ``old`` hold the export ``new``. A replaced one moves beside ``new``. Raises UserError, and then keeps it.
+
+    ``inputs`` are the run's `model_inputs`, which are never replaced.
+    """
     had, has = (
         {str(file.relative_to(top)) for file in top.rglob("*") if file.is_file()} for top in (old, new)
     )
     equal, _, _ = filecmp.cmpfiles(old, new, has, shallow=False)
     if set(equal) == has:
         return
+    for path, setting in inputs.items():
+        if Path(path).resolve().is_relative_to(old.resolve()):
+            raise UserError(f"output: the run reads {old} as its {setting}; name a new folder")
+    if not is_own_export(old):
+        raise UserError(
+            f"output: {old} exists and is not marked as an export of torchtitan-diloco; name a new folder"
+        )
     if not overwrite:
         raise UserError(
             f"output: {old} exists and holds another model; name a new folder, or give overwrite=True"
@@ -66,5 +103,11 @@ def replace_export(old: Path, new: Path, overwrite: bool) -> None:
         raise UserError(
             f"output: {old} also holds {others[0]}, which would be lost; move that away, or name a new folder"
         )
-    old.rename(new.with_name("replaced"))
-    new.rename(old)
+    replaced = new.with_name("replaced")
+    try:
+        old.rename(replaced)
+        new.rename(old)
+    except BaseException:  # also Ctrl-C, after which the caller deletes everything beside `new`
+        if not old.exists():
+            replaced.rename(old)
+        raise

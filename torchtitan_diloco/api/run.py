@@ -168,7 +168,7 @@ class Run:
             dtype: The data type of the tensors.
             step: The step of a checkpoint or milestone. By default, the latest.
             island: The island whose checkpoint is read. By default, the most advanced.
-            overwrite: Replace another export in that folder, unless it has files that the new one lacks.
+            overwrite: Replace an export of this package, unless the run reads it or it has files that the new one lacks.
 
         Raises:
             UserError: There is no such checkpoint, or the folder holds something else or cannot be written.
@@ -186,8 +186,8 @@ class Run:
         try:
             with TemporaryDirectory(prefix=f".{old.name}-", dir=old.parent) as scratch:
                 new = Path(scratch, "new")
-                call("export", {"flags": [*flags, f"--output={new}"]}, quiet=True)
-                replace_export(old, new, overwrite)
+                inputs, _ = call("export", {"flags": [*flags, f"--output={new}"]}, quiet=True)
+                replace_export(old, new, overwrite, inputs)
         except OSError as error:
             raise unwritable(output, error, "output") from None
         return output

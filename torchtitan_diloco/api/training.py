@@ -51,15 +51,22 @@ def init(
     Raises:
         UserError: The recipe is unknown, an input cannot be used, or the file exists with other contents.
     """
-    from torchtitan_diloco.cli.init import draft_of
+    from torchtitan_diloco.cli.init import draft_of, recipes
 
     file = Path(file)
     text, tokenizer, model = (None if path is None else str(path) for path in (text, tokenizer, model))
     inputs = Inputs(text=text, text_key=text_key, format=format, tokenizer=tokenizer, model=model)
-    if text and inputs == Inputs(text=text) and is_earlier_starting_file(file, text):
+    if (
+        text
+        and inputs == Inputs(text=text)
+        and is_earlier_starting_file(file, text, recipes().get(recipe, ""))
+    ):
         return file
     draft = draft_of(recipe, file, inputs)
-    draft.write()
+    remedy = "choose another file"
+    if file.is_file():
+        remedy += f", or call api.train({str(file)!r}) without api.init to train the file as it is"
+    draft.write(remedy)
     for remark in draft.remarks:
         print(remark)  # noqa: T201
     return file

@@ -36,10 +36,12 @@ def evaluate(flags: list[str]) -> dict[str, Any]:
     return {"step": checkpoint.step, "total": total, "sources": sources}
 
 
-def export(flags: list[str]) -> None:
-    from torchtitan_diloco.cli.export import main
+def export(flags: list[str]) -> dict[str, str]:
+    from torchtitan_diloco.api.repeats import model_inputs
+    from torchtitan_diloco.cli.export import PARSER, write_export
 
-    main(flags)
+    options, _ = PARSER.parse(flags)
+    return model_inputs(write_export(options))
 
 
 def generate(flags: list[str], prompt: str) -> str:

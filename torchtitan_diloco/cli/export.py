@@ -119,6 +119,12 @@ def select(
 def main(argv: list[str]) -> int:
     """Returns 0. Raises UserError."""
     options, _ = PARSER.parse(argv)
+    write_export(options)
+    return 0
+
+
+def write_export(options: Export) -> RunConfig:
+    """Export the model, print how to load it, and return the run's configuration. Raises UserError."""
     run, to = options.run, options.to
     if to.exists():
         raise UserError(f"--output: {to} exists; name a new folder")
@@ -138,4 +144,4 @@ def main(argv: list[str]) -> int:
         print(f"note: {note}")
     for warning in done.warnings:
         print(f"warning: {warning}")
-    return 0
+    return config

@@ -26,8 +26,11 @@ def auto_ending(source: DataSource, tokenizer: str | Path, seq_len: int) -> str:
     return f".auto-{hashlib.sha256(record.encode()).hexdigest()[:8]}"
 
 
-def rename_corpora(config: RunConfig) -> None:
-    """Bring each `AUTO_ENDING` up to date, in the run's sources and in those of its islands."""
+def rename_corpora(config: RunConfig, written: dict[str, str]) -> None:
+    """Bring each `AUTO_ENDING` up to date, in the run's sources and in those of its islands.
+
+    ``written`` maps expanded paths to their written forms, and receives the new names.
+    """
     for settings in ({"data.sources": config.data.sources}, *(table.settings for table in config.islands)):
         sources = settings.get("data.sources", [])
         tokenizer = str(settings.get("model.hf_assets_path", config.model.hf_assets_path))
@@ -37,3 +40,5 @@ def rename_corpora(config: RunConfig) -> None:
                 with suppress(UserError, OSError):  # a machine without the tokenizer reads no corpus
                     ending = auto_ending(source, tokenizer, config.training.seq_len)
                     sources[i] = replace(source, path=AUTO_ENDING.sub(ending, source.path))
+                    if source.path in written:
+                        written[sources[i].path] = AUTO_ENDING.sub(ending, written[source.path])

@@ -81,7 +81,7 @@ def load_config(
     layers = loader.layers(loader.picked)
     config = loader.config(layers)
     expansion = expand_paths(config)
-    rename_corpora(config)
+    rename_corpora(config, expansion.written)
     origins = {key: origin(key, layers, str(path)) for key in (*keys(), *(key for key, _ in items(config)))}
     remarks = [*loader.notes, *expansion.notes, *notes(config, origins)]
     return Resolved(config, origins, Path(path), remarks, frozenset(expansion.changed), expansion.written)

@@ -16,6 +16,7 @@ from torch.distributed.checkpoint.planner import SavePlan, SavePlanner, WriteIte
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
+from torchtitan_diloco.checkpoint.model_record import EXPORTED_BY
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES
 from torchtitan_diloco.export.model import Part
 
@@ -51,7 +52,8 @@ def write_safetensors(folder: Path, parts: Iterable[Part], shard_bytes: int = SH
     named = {number: f"model-{number:05}-of-{count:05}.safetensors" for number in range(1, count + 1)}
     for number, name in named.items():
         (folder / f"{number}.tmp").rename(folder / name)
-    index = {"metadata": {"total_size": total}, "weight_map": {n: named[i] for n, i in sorted(where.items())}}
+    metadata = {"total_size": total, **EXPORTED_BY}
+    index = {"metadata": metadata, "weight_map": {n: named[i] for n, i in sorted(where.items())}}
     described = folder / "model.safetensors.index.json"
     described.write_text(json.dumps(index, indent=2) + "\n")
     for name in named.values():  # safetensors creates owner-only files

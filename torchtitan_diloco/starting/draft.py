@@ -12,6 +12,7 @@ from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.errors import UserError
 
 _COMMENT = re.compile(r'\s# ([^"]*)$')
+_OTHER_OUTPUT = "choose another file with --output"
 
 
 class Draft:
@@ -65,8 +66,11 @@ class Draft:
                 lines[number - 1] += f" # {comment}"
         return "\n".join([f"# {self.command}", "", *lines])
 
-    def write(self) -> None:
-        """Create the files that do not exist with these contents yet. Raises UserError, and then leaves none of them."""
+    def write(self, remedy: str = _OTHER_OUTPUT) -> None:
+        """Create the files that do not exist with these contents yet.
+
+        Raises UserError, which ends with ``remedy``, and then leaves none of them.
+        """
         with ExitStack() as undo:
             for path, text in {self.output: self.toml(), **self.files}.items():
                 try:
@@ -78,13 +82,11 @@ class Draft:
                     undo.callback(path.unlink)
                     path.write_text(text, encoding="utf-8")
                 except FileExistsError:
-                    raise already_exists(path) from None
+                    raise already_exists(path, remedy) from None
                 except OSError as error:
-                    raise UserError(
-                        f"cannot write {path}: {error.strerror}; choose another file with --output"
-                    ) from None
+                    raise UserError(f"cannot write {path}: {error.strerror}; {remedy}") from None
             undo.pop_all()
 
 
-def already_exists(path: Path) -> UserError:
-    return UserError(f"{path} already exists; choose another file with --output")
+def already_exists(path: Path, remedy: str = _OTHER_OUTPUT) -> UserError:
+    return UserError(f"{path} already exists; {remedy}")

@@ -13,7 +13,8 @@ from torchtitan_diloco.config.corpus_names import auto_ending
 from torchtitan_diloco.config.parsing.expansion import as_written
 from torchtitan_diloco.config.schema.diloco import DataSource, InputFormat
 from torchtitan_diloco.data.preparing.documents import DocumentReader
-from torchtitan_diloco.data.preparing.inputs import METADATA, skipped_note
+from torchtitan_diloco.data.preparing.formats import format_suffix
+from torchtitan_diloco.data.preparing.inputs import METADATA, RECORD_SUFFIXES, skipped_note
 from torchtitan_diloco.data.preparing.sources import named_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.starting.draft import Draft
@@ -61,6 +62,12 @@ def read_sample(draft: Draft, text: str, text_key: str, form: InputFormat | None
     draft.remarks.append(f"Files: {kinds}." + " Each is one document." * (form == "file"))
     if skipped:
         draft.remarks.append(skipped_note(skipped))
+    records = [file for file in files if format_suffix(file) in RECORD_SUFFIXES]
+    if records and form == "file":
+        draft.remarks.append(
+            f"warning: {len(records)} file(s) of records, such as {records[0]}, are read as plain text, with their keys "
+            "and delimiters; select either the text or the records with a quoted glob pattern"
+        )
     characters = sum(map(len, pieces))
     source = DataSource(path="", prepare_from=text, text_key=text_key, format=form, bos="tokenizer")
     return TextSample(source, pieces[:: 1 + characters // SAMPLE_CHARACTERS], characters)

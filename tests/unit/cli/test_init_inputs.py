@@ -5,6 +5,7 @@ import json
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from torchtitan_diloco import api, findings
@@ -148,6 +149,56 @@ def test_unusable_inputs_are_refused_before_anything_is_written(arguments, messa
 
 
 def test_a_script_keeps_the_file_that_the_previous_release_wrote_for_its_text():
-    earlier = recipes()["quickstart"].replace("bundled:kjv", "notes.txt")
+    earlier = (
+        recipes()["quickstart"].replace("bundled:kjv", "notes.txt").replace("the bundled text", "your text")
+    )
     Path("run.toml").write_text(earlier)
     assert api.init("run.toml", text="notes.txt").read_text() == earlier
+    for recipe, message in (("quickstrat", "unknown recipe"), ("streaming", "already exists")):
+        with pytest.raises(api.UserError, match=message):
+            api.init("run.toml", text="notes.txt", recipe=recipe)
+
+
+def write_texts(names: str) -> None:
+    for name in names.split():
+        file = Path("texts", name)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text('{"text": "Some words."}\n' if ".json" in name else ENGLISH)
+
+
+@pytest.mark.parametrize(
+    "names", ["book.txt train.jsonl test.jsonl", "train.txt test.txt get.sh", "train/a.md test/a.md"]
+)
+def test_other_files_do_not_hide_a_test_split(names):
+    write_texts(names)
+    with pytest.raises(api.UserError, match="mixes training and evaluation splits"):
+        api.init("run.toml", text="texts")
+
+
+def test_records_that_are_read_as_plain_text_get_a_warning(capsys):
+    write_texts("book.txt rows.jsonl")
+    init("--text", "texts")
+    assert "warning: 1 file(s) of records, such as texts/rows.jsonl" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("text", ["texts", "texts/**/*"])
+def test_a_repository_may_hold_fixtures_and_binary_files(text, capsys):
+    write_texts("train.py docs/train.md requirements-dev.txt tests/train.txt tests/test.txt sub/state.json")
+    np.save("texts/weights.npy", np.random.default_rng(0).random(2000))
+    Path("texts/plot.png").write_bytes(bytes(99))
+    init("--text", text)
+    assert "skipped 2 file(s) without plain text (.npy, .png)" in capsys.readouterr().out
+    assert corpus().manifest.counts.documents == 6
+    assert corpus().manifest.counts.documents == 6, "the stored corpus is recognized"
+
+
+def test_a_renamed_corpus_keeps_its_variable(monkeypatch):
+    monkeypatch.setenv("SCRATCH", "/scratch")
+    Path("run.toml").write_text(
+        'model.hf_assets_path = "base"\n'
+        'data.sources = [{path = "$SCRATCH/a.auto-00000000", prepare_from = "notes.txt"}]'
+    )
+    resolved = load_config("run.toml")
+    path = resolved.config.data.sources[0].path
+    assert not path.endswith("00000000")
+    assert resolved.written_paths[path] == path.replace("/scratch", "$SCRATCH")

@@ -19,6 +19,7 @@ from torchtitan.models.llama3.state_dict_adapter import Llama3StateDictAdapter
 
 from tests.helpers import layouts, tiny
 from torchtitan_diloco import cli
+from torchtitan_diloco.api.repeats import is_own_export
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint.commit_marker import (
     SEAL,
@@ -183,6 +184,7 @@ def read(folder: Path) -> dict[str, torch.Tensor]:
             assert opened.metadata() == {"format": "pt"}
             found[name] = opened.get_tensor(name)
     assert index["metadata"]["total_size"] == sum(t.nbytes for t in found.values())
+    assert is_own_export(folder)
     return found
 
 

@@ -91,6 +91,19 @@ def format_suffix(path: Path) -> str:
     return inner.suffix.lower()
 
 
+def is_binary_file(path: Path) -> bool:
+    """Return whether a file holds neither text nor a table. An unreadable one is left for its reader to report."""
+    try:
+        with open(path, "rb") as file, decompressed(file, detect_compression(file.peek(16), path)) as stream:
+            head = stream.read(HEAD_BYTES)
+    except READ_ERRORS:
+        return False
+    if head.startswith((b"PAR1", b"ARROW1", b"\xff\xff\xff\xff", b"\xff\xfe", b"\xfe\xff")):  # or UTF-16
+        return False
+    undecodable = head.decode(errors="replace").count("\ufffd")
+    return 0 in head and head.count(0) + undecodable > 1 + len(head) // 20
+
+
 def detect_format(head: bytes, path: Path, text_key: str, requested: Format = "auto") -> Format:
     """Return the format of a file whose decompressed contents start with ``head``.
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from torchtitan_diloco.data.preparing.formats import format_suffix
+from torchtitan_diloco.data.preparing.formats import format_suffix, is_binary_file
 from torchtitan_diloco.data.preparing.tables import datasets_files
 from torchtitan_diloco.data.splits import without_topics
 from torchtitan_diloco.errors import UserError
@@ -23,6 +23,9 @@ _MEDIA = re.compile(
 _ATTACHMENTS = (".svg", ".eps", ".pdf", ".zip", ".docx", ".xlsx", ".pptx", ".so")
 """Skipped only beside whole text files. In a dataset, such a file may be a shard."""
 _SPLIT_SUFFIXES = frozenset({"", ".txt", ".raw", ".tokens"})
+"""Among whole files of only these types, one name such as test.txt marks a split."""
+RECORD_SUFFIXES = frozenset({".jsonl", ".ndjson", ".csv", ".tsv"})
+_TEXT_SUFFIXES = _SPLIT_SUFFIXES | RECORD_SUFFIXES | {".json", ".md", ".rst"}
 """Whole files of other types, such as test.py, are not named after splits."""
 _SPLIT = re.compile(r"(?<![a-z])(train|test|val|valid|validation|dev)(?![a-z])")
 _EVALUATION = re.compile(
@@ -46,7 +49,18 @@ def matches(pattern: str | Path) -> list[Path]:
 
 
 def is_saved_dataset(folder: Path) -> bool:
-    return (folder / "state.json").exists()
+    """Return whether ``Dataset.save_to_disk`` wrote the folder. Its Arrow files identify a damaged one."""
+    state = folder / "state.json"
+    return state.is_file() and (any(folder.glob("*.arrow")) or b'"_data_files"' in state.read_bytes())
+
+
+def is_skipped(file: Path, whole: bool) -> bool:
+    """Return whether a folder or a glob pattern leaves out this file, because it holds no plain text."""
+    if not file.is_file() or format_suffix(file) in (".txt", ".md"):
+        return False
+    if _MEDIA.fullmatch(file.suffix):
+        return True
+    return whole and (file.suffix.lower() in _ATTACHMENTS or is_binary_file(file))
 
 
 def folder_files(
@@ -65,8 +79,10 @@ def folder_files(
     """
     files = _files_below(folder, setting, is_prepared, whole, [] if skipped is None else skipped)
     names = [file.relative_to(folder) for file in files if not METADATA.fullmatch(file.name)]
-    if is_saved_dataset(folder) or (whole and not _SPLIT_SUFFIXES.issuperset(map(format_suffix, names))):
+    if is_saved_dataset(folder):
         return files
+    if whole and not _SPLIT_SUFFIXES.issuperset(map(format_suffix, names)):
+        names = _paired_splits(names)
     kinds = {re.sub(r".*\d$", "", format_suffix(name)): name for name in names}  # a number is no extension
     splits = {split == "train": name for name in names for split in _SPLIT.findall(str(name))[:1]}
     if len(splits) < 2 and not is_prepared:
@@ -86,6 +102,22 @@ def folder_files(
     return files
 
 
+def _paired_splits(names: Sequence[Path]) -> list[Path]:
+    """Return a training and an evaluation text whose paths agree up to the split's name, or nothing.
+
+    Among notes or code, a single name such as requirements-dev.txt means nothing, and neither do fixtures in tests/.
+    """
+    by_prefix: dict[str, dict[bool, Path]] = {}
+    for name in names:
+        found = _SPLIT.search(str(name))
+        if found and format_suffix(name) in _TEXT_SUFFIXES and "tests" not in name.parts:
+            pair = by_prefix.setdefault(str(name)[: found.start()], {})
+            pair[found[0] == "train"] = name
+            if len(pair) == 2:
+                return list(pair.values())
+    return []
+
+
 def _files_below(
     folder: Path, setting: str, is_prepared: bool, whole: bool, skipped: list[Path]
 ) -> list[Path]:
@@ -100,7 +132,7 @@ def _files_below(
         if entry.is_dir():
             # A dataset's subfolder may hold splits, whatever its own name says.
             files += (_files_below if whole else folder_files)(entry, setting, is_prepared, whole, skipped)
-        elif _MEDIA.fullmatch(entry.suffix) or (whole and entry.suffix.lower() in _ATTACHMENTS):
+        elif is_skipped(entry, whole):
             skipped.append(entry)
         else:
             files.append(entry)
@@ -108,7 +140,7 @@ def _files_below(
 
 
 def skipped_note(skipped: Sequence[Path]) -> str:
-    kinds = ", ".join(sorted({path.suffix.lower() for path in skipped}))
+    kinds = ", ".join(sorted({path.suffix.lower() or "other" for path in skipped}))
     return f"note: skipped {len(skipped)} file(s) without plain text ({kinds}), such as {skipped[0]}"
 
 

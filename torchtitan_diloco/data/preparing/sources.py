@@ -18,6 +18,7 @@ from torchtitan_diloco.data.preparing.inputs import (
     folder_files,
     is_dataset_name,
     is_pattern,
+    is_skipped,
     matches,
 )
 from torchtitan_diloco.errors import UserError
@@ -131,10 +132,15 @@ def named_files(
 
     See `folder_files` for the other arguments.
     """
+    skipped = [] if skipped is None else skipped
     listed = partial(folder_files, setting=setting, is_prepared=is_prepared, whole=whole, skipped=skipped)
     for given in inputs:
         try:
             files = _expand(given, setting, listed)
+            if is_pattern(given):
+                without_text = {file for _, file in files if is_skipped(file, whole)}
+                skipped += sorted(without_text)
+                files = [(name, file) for name, file in files if file not in without_text]
         except OSError as error:
             raise UserError(f"{setting}: cannot read {error.filename}: {error.strerror}") from error
         if not files:
