@@ -32,10 +32,10 @@ FAST_S = 0.06
 SLOW_S = 3 * FAST_S
 BASE = """
 model = {{ name = "llama3", n_layers = 1, dim = 32, n_heads = 2, ffn_dim = 96, hf_assets_path = "bundled:bpe2048" }}
-data = {{ held_out = 0.02, sources = [{{ path = "{corpus}" }}] }}
+data = {{ held_out = 0.01, sources = [{{ path = "{corpus}" }}] }}
 training = {{ local_batch_size = 2, seq_len = 32, mixed_precision_param = "float32" }}
 lr_scheduler = {{ warmup_steps = 50, decay_ratio = 0.2 }}
-validation = {{ enable = true, freq = 100000, local_batch_size = 64 }}
+validation = {{ enable = true, freq = 100000 }}
 activation_checkpoint.mode = "none"
 loss.num_chunks = 1
 debug.enable_structured_logging = false

@@ -38,7 +38,7 @@ def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
 def test_stamps_beside_a_corpus_still_spare_its_checks(values: Any) -> None:
     # Unpacking gave the files other inodes and times. Their sizes tell them apart.
     stats = {file.stat().st_size: file.stat() for file in (Path("text.txt"), *Path("corpus").iterdir())}
-    for file in Path(".torchtitan_diloco").iterdir():
+    for file in Path(".torchtitan_diloco").glob("*.json"):
         stamp = json.loads(file.read_text())
         stamp["key"][1] = [[stats[n].st_ino, n, stats[n].st_mtime_ns] for _, n, _ in stamp["key"][1]]
         file.write_text(json.dumps(stamp))
@@ -80,16 +80,21 @@ def assert_continued_to_the_end(island: int) -> None:
 @pytest.mark.ci
 def test_one_island_finishes_a_stopped_decoupled_run(values: Any) -> None:
     run_id = formats.run_id("decoupled")
+    (journal,) = DECOUPLED.glob("syncer/journal*")
+    lines = map(json.loads, journal.read_text().splitlines())
+    merged = {line.get("record", line).get("numbers", {}).get("0") for line in lines}
     with scenario.hub(run_id, DECOUPLED / "syncer", lease_s=5) as url:  # it waits so long for island 1
         scenario.train(DECOUPLED / "config.toml", run_id, "--transport.urls", url, "--island.id", "0")
     assert_continued_to_the_end(0)
     trained = sum(e["tokens"] for e in formats.events("decoupled", 0, "inner") if e["step"] > formats.STOP)
     rounds = [e for e in formats.events("decoupled", 0, "round") if e["incarnation"] == "in-process"]
     alone = [e for e in rounds if e["participants"] == [0]]
-    # Since 0.3.0, a checkpoint keeps the progress that the island had not sent.
+    # Since 0.3.0, a checkpoint keeps the progress that the hub had not merged.
     saved = values["outer_checkpoints"]["decoupled"][0]["own"].get("unmerged", ())
     for i in (0, 1):
-        kept = sum(delta["tokens"] for delta in saved if delta["fragment"] == i and not delta["in_flight"])
+        kept = sum(
+            delta["tokens"] for delta in saved if delta["fragment"] == i and delta["number"] not in merged
+        )
         assert sum(e["tokens"] for e in alone if e["fragment"] == i) == trained + kept
 
 

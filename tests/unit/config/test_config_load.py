@@ -105,6 +105,7 @@ def test_the_contracted_sections_are_there() -> None:
         "semi_sync.codec.result": "wire",
         "semi_sync.codec.result_feedback": None,
         "semi_sync.max_failed_slots": 32,
+        "semi_sync.keep_pace": False,
         "semi_sync.num_islands": 1,
         "semi_sync.found": "wait_all",
         "semi_sync.outer.name": "sgd",
