@@ -3,7 +3,7 @@
     python -m benchmarks.campaign [--file RUN.toml] [--links 1 0.5] [--faults] [--weeks 1] [--seed 0] [--set KEY=VALUE ...]
 
 ``harness.simulation`` runs the file, by default the 14B decoupled recipe, and says what is modelled. `--links` multiplies the
-rates that this recipe asks for. The cost is mostly per slot, so `--set semi_sync.fragments=4` is much faster.
+rates that this recipe asks for. The cost is mostly per slot, so `--set semi_sync.fragments=2` is much faster.
 
 Jobs last 24 hours, after up to 36 hours in the queue. A start takes five minutes. A job stops as early as the product's
 walltime margin would have it: two saves, an upload of every fragment, a step and the slack.
@@ -128,7 +128,8 @@ def campaign(run: Simulation, weeks: float, seed: int, has_faults: bool) -> Iter
             yield f"  {name}: {merged / allocated:.1%} of the allocated tokens merged, {useful / allocated:.1%} useful"
     rejoins = ", ".join(f"{join.seconds / 60:.0f} ({run.over_plan(join):.2f})" for join in run.rejoins)
     yield f"  rejoins in minutes (over the prediction of `plan`): {rejoins}"
-    yield f"  ends of jobs: {dict(Counter(reason for _, reason in run.endings))}; alerts: {len(run.alerts)}"
+    yield f"  ends of jobs: {dict(Counter(reason for _, reason in run.endings))}"
+    yield from (f"  alert after {at / HOUR_S:.1f} h: {text}" for text, at in run.alerts.items())
 
 
 def override(text: str) -> tuple[str, object]:

@@ -27,7 +27,7 @@ from torchtitan_diloco.planning.timing import TCP_EFFICIENCY, apply_s
 
 PARAMETERS = 8_000_000
 """With fewer, the control messages would take much of the link."""
-SPEED_UP = 25
+SPEED_UP = 20
 HARDWARE = Hardware((10.0,), 1.0)
 FRAGMENTS = 4
 LATE = 0
@@ -71,7 +71,7 @@ def over_sockets(run, folder, missed):
         return (time.monotonic() - began) * SPEED_UP
 
     with ExitStack() as stack:
-        hub = stack.enter_context(serving(folder / "hub", log_size=run.log_size, every=100))
+        hub = stack.enter_context(serving(None, log_size=run.log_size))
         link = stack.enter_context(SharedLink(hub.port, math.inf).running())
         late, *first = sites = [
             stack.enter_context(closing(start_site(run, i, link.url, folder))) for i in range(3)
@@ -120,7 +120,10 @@ def test_a_real_rejoin_takes_the_time_and_has_the_lag_of_a_simulated_one(tmp_pat
         return replayed
 
     monkeypatch.setattr(LogReader, "apply", apply_slowly)
-    monkeypatch.setattr(chunks, "CHUNK", 32 << 10)
+    monkeypatch.setattr(chunks, "CHUNK", 64 << 10)
+    monkeypatch.setattr(
+        SharedLink, "BURST_S", 0.05
+    )  # the proxy shares the interpreter with the hub and the sites
     real = over_sockets(run, tmp_path / "real", missed=FRAGMENTS)
     print(f"{run}\nsimulated: {simulated}\nreal: {real}")
     assert real == pytest.approx(simulated, rel=0.2)

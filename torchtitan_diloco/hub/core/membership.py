@@ -38,6 +38,7 @@ class Flow:
         moved_at: Time of the latest chunk.
         since_slot, since_measured: The bytes since the latest slot, and since ``measured_at``.
         overdue_until: The link counts as overdue until then, because a slot has stopped waiting for it.
+        needs: For each such slot since ``measured_at``, the bytes per second that would have sufficed.
         shortfall: Describes the latest measured rate, if that was too low.
     """
 
@@ -46,6 +47,7 @@ class Flow:
     since_measured: int = 0
     measured_at: float = 0.0
     overdue_until: float = -math.inf
+    needs: list[float] = field(default_factory=list)
     shortfall: str = ""
 
     def add(self, nbytes: int, now: float) -> None:
@@ -56,6 +58,7 @@ class Flow:
     def measure_from(self, now: float, shortfall: str) -> None:
         self.measured_at = now
         self.since_measured = 0
+        self.needs = []
         self.shortfall = shortfall
 
 

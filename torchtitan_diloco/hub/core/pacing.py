@@ -14,6 +14,8 @@ from torchtitan_diloco.outer.stretch import GAIN, longest_gap
 
 MEASURE_S = 600.0
 """The shortest time over which the rate of an overdue island is measured."""
+OVERDUE_SLOTS = 3
+"""The fewest slots that must give up on it in that time. One or two do when an island starts or stops."""
 TOO_SLOW = 0.9
 """A link raises the alert below this share of the needed rate. At the limit, even a fast link carries only that rate."""
 
@@ -106,14 +108,15 @@ class Pacing:
         if now >= flow.overdue_until:
             flow.measure_from(now, shortfall="")
         flow.overdue_until = now + 2 * period_s
-        if now - flow.measured_at < max(MEASURE_S, period_s):
-            return
         run = self._hub.run
         nbytes = (
             run.nbytes(slot) if direction == "upload" else self._results[run.clock.fragment_of(slot)].nbytes
         )
+        flow.needs.append(nbytes / self._gap_s(slot))
+        if len(flow.needs) < OVERDUE_SLOTS or now - flow.measured_at < max(MEASURE_S, period_s):
+            return
         rate = flow.since_measured / (now - flow.measured_at)
-        needed = nbytes / self._gap_s(slot)
+        needed = min(flow.needs)  # the interval shrinks when a faster island joins
         unstretched = needed * period_s / self.interval_s(slot)
         text = (
             f"island {entry.member.island} {direction}s {_mbit(rate)}, but needs {_mbit(needed)} at the longest sync "

@@ -145,6 +145,7 @@ def test_grace_gathers_eight_islands_of_unequal_speed(options: dict, least: floa
     assert least <= np.mean(regular) <= most
 
 
+@pytest.mark.ci
 def test_an_island_half_as_fast_joins_every_merge_and_loses_no_step(tmp_path: Path) -> None:
     run, toys = simulate(config_of(3, sync_every=24, fragments=4, overlap=4), 120, [1, 1, 2], tmp_path)
     assert run.participants == 3 and run.goodput > 0.95
@@ -161,6 +162,7 @@ def test_a_slow_link_skips_slots_instead_of_blocking() -> None:
     assert [state.tokens for state in run.hub.state.states] == [30 * toys[0].trained] * 2
 
 
+@pytest.mark.ci
 def test_a_dropped_delta_is_lost_and_its_samples_are_read_again(tmp_path: Path) -> None:
     stuck_once = lambda header: 50 if (header.island, header.slot) == (2, 1) else 0.1
     config = config_of(3, {"max_staleness": 2}, fragments=1)
