@@ -88,7 +88,7 @@ KINDS: dict[str, dict[str, Check]] = {
     },
     "skip": {"count": POSITIVE},
     "error": {"kind": TEXT, "message": TEXT},
-    "end": {"tokens": POSITIVE},
+    "end": {"tokens": WHOLE},  # 0 from a job that has no count
 }
 OPTIONAL: dict[str, dict[str, Check]] = {
     "rewind": {"generation": WHOLE, "to": WHOLE},
