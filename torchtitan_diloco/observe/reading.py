@@ -174,7 +174,7 @@ class IslandFigures:
     _gap_s: float = 0.0
     """Seconds between the latest two `inner` events of this incarnation; 0 before there are two."""
     _counted: int = 0
-    _stride: float = 1.0
+    _stride: float = field(default=1.0, init=False)
     """Steps up to here are in `tokens`, or were not trained by this island but adopted from a peer."""
     _step_tokens: int = 0
     _applied: dict[int, int] = field(default_factory=dict)

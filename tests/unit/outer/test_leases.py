@@ -104,7 +104,11 @@ def test_a_finished_gloo_island_waits_for_the_islands_of_the_last_term(monkeypat
     table, holds = Leases(), {island: {"a": "0-3"} for island in (0, 1, 7)}
     for islands in [(0, 1)] + [(1, 7)] * 3:
         table = table.commit({i: request(table, keep=table.positions) for i in islands}, holds, {}, {})
-    monkeypatch.setattr(state_transfer, "Rendezvous", lambda *_, **__: Mock(serve=lambda behind: behind()))
+    monkeypatch.setattr(
+        state_transfer,
+        "Rendezvous",
+        lambda *_, **__: Mock(serve=lambda behind: behind(), finished_islands=lambda state: []),
+    )
     transfer = state_transfer.StateTransfer(Mock(behind=list), Mock())
     hello = Mock(finished=True, num_islands=2)
     assert transfer.join(hello, Mock(leases=table), Mock()) == [1, 7]
