@@ -4,7 +4,8 @@ Real trainers and a real Lighthouse run on loopback. The file is the README's sn
 stretch the steps to the sites' speeds. Tokens per second are those that were merged between the first sync and the last.
 
 For the loss, the fast site trains alone for as many steps as fit into the whole time of the two sites, without any cost
-of syncs. It runs with and without the outer loop, and the better result counts. All arms have the same inner settings.
+of syncs. It runs with and without the outer loop, and the better result counts. All arms have the inner learning rate
+that is best for the lone site on seed 0.
 """
 
 import argparse
@@ -28,6 +29,7 @@ from harness.real_run import REPO
 from torchtitan_diloco import train
 from torchtitan_diloco.data.preparing.prepare import prepare
 
+RATES = (0.003, 0.006, 0.012)
 FAST_S = 0.06
 SLOW_S = 3 * FAST_S
 BASE = """
@@ -129,6 +131,11 @@ def alone_loss(scratch: Path, settings: Settings) -> float:
     return min(run(scratch, [0.0], settings | more)["loss"] for more in ({}, plain))
 
 
+def best_lr_alone(scratch: Path, steps: int) -> float:
+    settings = {"training.steps": steps, "debug.seed": 0}
+    return min(RATES, key=lambda lr: run(scratch, [0.0], settings | {"optimizer.lr": lr})["loss"])
+
+
 def compare_losses(scratch: Path, steps: int, lr: float, seed: int) -> None:
     settings = {"optimizer.lr": lr, "debug.seed": seed, "data.seed": seed}
     both = run(scratch, [FAST_S, SLOW_S], settings | {"training.steps": steps})
@@ -141,10 +148,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("figure", choices=["rate", "loss"])
-    parser.add_argument("--steps", type=int, default=2000)
-    parser.add_argument(
-        "--lr", type=float, default=0.01, help="the inner learning rate of the loss comparison"
-    )
+    parser.add_argument("--steps", type=int, default=1600)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     options = parser.parse_args()
     os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
@@ -155,8 +159,9 @@ def main() -> None:
         if options.figure == "rate":
             compare_rates(scratch, options.steps)
         else:
+            lr = best_lr_alone(scratch, options.steps)
             for seed in options.seeds:
-                compare_losses(scratch, options.steps, options.lr, seed)
+                compare_losses(scratch, options.steps, lr, seed)
 
 
 if __name__ == "__main__":
