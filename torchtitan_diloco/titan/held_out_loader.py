@@ -83,7 +83,7 @@ def with_other_placement(config: Any) -> Any:
 
 
 def record_placement(config: Any) -> None:
-    """Start the ledger of an island that has never joined anew. Later jobs take the placement from its first line."""
+    """Replace the ledger of an island that has never joined. Later jobs take the placement from its first line."""
     folder = Path(config.dump_folder)
     loader = config.dataloader
     (folder / LEDGER).write_bytes(b"")
