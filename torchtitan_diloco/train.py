@@ -303,7 +303,10 @@ class IslandProcess:
         if self._lease is not None:
             say("\n  ".join(["timeouts:", *timeouts(resolved.config)]))
         import_trainer()
-        follows_run = resolved.config.data.held_out_from == "auto" and not _has_checkpoint(resolved, folder)
+        data = resolved.config.data
+        follows_run = (
+            data.held_out > 0 and data.held_out_from == "auto" and not _has_checkpoint(resolved, folder)
+        )
         trainer_config = configure(resolved)
         say_findings(resolved)
         self._train(trainer_config, folder, follows_run=follows_run)

@@ -9,12 +9,16 @@ import os
 import re
 import subprocess
 import sys
+from contextlib import contextmanager, suppress
 from pathlib import Path
+
+import psutil
 
 from harness.real_run import offline
 from tests.helpers.timeouts import HANG_S
 
 DOCS = Path(__file__).parents[2] / "docs"
+PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
 
 def blocks(page):
@@ -26,6 +30,20 @@ def commands(block):
     """Return the commands of a shell block, with continued lines joined."""
     lines = re.sub(r"\s*\\\n\s*", " ", block).splitlines()
     return [line for line in lines if line.strip() and not line.startswith("#")]
+
+
+@contextmanager
+def running(command, folder, **variables):
+    """Start a command in the background, and kill it with its children after this context."""
+    environment = offline() | {"PATH": PATH} | variables
+    process = psutil.Popen(["bash", "-c", f"exec env {command}"], cwd=folder, env=environment)
+    try:
+        yield process
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            for each in (*process.children(recursive=True), process):
+                each.kill()
+        process.wait()
 
 
 class Transcript(dict):
@@ -43,8 +61,7 @@ def follow(page_blocks, folder, environment=None):
 
     Each command must succeed, unless it has a comment such as ``# exits with 1``.
     """
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = offline() | {"PATH": path} | (environment or {})
+    environment = offline() | {"PATH": PATH} | (environment or {})
     transcript = Transcript()
     for language, block in page_blocks:
         if name := re.match(r"# ([\w-]+\.(?:toml|py))\n", block):

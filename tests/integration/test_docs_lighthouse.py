@@ -1,17 +1,13 @@
 """The laptop commands of docs/guides/lighthouse.md, a move to a hub and back, and a run that release 0.5.0 has stopped."""
 
-import os
 import signal
-import sys
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import ExitStack
 
-import psutil
 import pytest
 
 from harness.hub_islands import RUN
-from harness.real_run import RunFolder, offline
-from tests.helpers.doc_pages import blocks, commands, follow
+from harness.real_run import RunFolder
+from tests.helpers.doc_pages import blocks, commands, follow, running
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.timeouts import HANG_S, until
 from tests.integration.hub.test_released_peers import RELEASES, unpack
@@ -35,19 +31,9 @@ def start(tmp_path):
         file.read_text().replace("steps = 2000", "steps = 300").replace("29510", str(free_port()))
         + "heartbeat_timeout_s = 10\n"
     )
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-
-    def kill(process):
-        with suppress(psutil.NoSuchProcess):
-            for each in (*process.children(recursive=True), process):
-                each.kill()
-        process.wait()
 
     def start(command, **variables):
-        environment = offline() | {"PATH": path} | variables
-        process = psutil.Popen(["bash", "-c", f"exec env {command}"], cwd=tmp_path, env=environment)
-        stack.callback(kill, process)
-        return process
+        return stack.enter_context(running(command, tmp_path, **variables))
 
     with ExitStack() as stack:
         start(LIGHTHOUSE)

@@ -1,17 +1,14 @@
 """The README's commands on two sites of speeds 1 and 1/3, with TorchTitan's own defaults."""
 
-import os
 import signal
-import sys
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import ExitStack
 
-import psutil
 import pytest
 
 from harness.ports import free_port
-from harness.real_run import RunFolder, offline
+from harness.real_run import RunFolder
 from tests.helpers import event_schema
+from tests.helpers.doc_pages import running
 from tests.helpers.readme_run import LIGHTHOUSE, TORCHRUN, write_site
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -25,22 +22,11 @@ STEPS, STEP_S = 700, (0.2, 0.6)
 @pytest.fixture
 def start(tmp_path):
     """Start the Lighthouse, and return a function that starts a site's job."""
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = offline() | {"PATH": path, "HF_HOME": str(tmp_path / "cache")}
-
-    def kill(process):
-        with suppress(psutil.NoSuchProcess):
-            for each in (*process.children(recursive=True), process):
-                each.kill()
-        process.wait()
 
     def launch(site, command):
-        port = {"PET_MASTER_PORT": str(free_port())}  # the sites share a machine
-        process = psutil.Popen(
-            ["bash", "-c", f"exec {command}"], cwd=tmp_path / str(site), env=environment | port
-        )
-        stack.callback(kill, process)
-        return process
+        # The sites share a machine, so each torchrun needs its own port.
+        variables = {"HF_HOME": str(tmp_path / "cache"), "PET_MASTER_PORT": str(free_port())}
+        return stack.enter_context(running(command, tmp_path / str(site), **variables))
 
     def job(site, ranks=1):
         own = f"--island.id {site} --debug.pace_step_seconds {STEP_S[site]}"

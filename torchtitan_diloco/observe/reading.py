@@ -174,8 +174,8 @@ class IslandFigures:
     _gap_s: float = 0.0
     """Seconds between the latest two `inner` events of this incarnation; 0 before there are two."""
     _counted: int = 0
-    _stride: float = field(default=1.0, init=False)
     """Steps up to here are in `tokens`, or were not trained by this island but adopted from a peer."""
+    _stride: float = field(default=1.0, init=False)
     _step_tokens: int = 0
     _applied: dict[int, int] = field(default_factory=dict)
     """Committed slot -> the step at which it was applied."""
@@ -220,9 +220,8 @@ class IslandFigures:
             elif kind == "drain":
                 # Count the steps since the last `inner` event, which are not logged separately.
                 step = int(event.get("step") or 0)
-                unlogged = int(
-                    max(0, step - self._counted) / self._stride
-                )  # an island that keeps pace has skipped the rest
+                # An island that keeps pace has trained only one step in each stride.
+                unlogged = int(max(0, step - self._counted) / self._stride)
                 self._counted = max(self._counted, step - unlogged)
                 self._trained_to(step)
             elif kind == "round":

@@ -47,7 +47,7 @@ def result_bytes(sync: SemiSyncConfig) -> float:
 
 
 def fragment_count(sync: SemiSyncConfig) -> int:
-    return len(sync.module_fqns_per_fragment or ()) or sync.fragments
+    return sync.fragment_count
 
 
 def merge_rules(sync: SemiSyncConfig) -> set[str]:

@@ -6,10 +6,10 @@ for the results that are due, nor behind, because it never stays below the step 
 """
 
 from collections import deque
-from statistics import median_low
 
 import torch
 
+from torchtitan_diloco.durations import usual_s
 from torchtitan_diloco.outer.pace import IDLE_STRIDES, LATE_STEPS, stride
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
@@ -41,9 +41,8 @@ class PaceKeeper:
 
     def end_step(self, step: int, limit: int) -> int:
         """Return the step that the run has reached during the island's ``step``, skipping no further than ``limit``."""
-        if (
-            torch.accelerator.is_available()
-        ):  # or a step after a send would seem to take only its kernel launches
+        # Without this wait, a step after a send would seem to take only its kernel launches.
+        if torch.accelerator.is_available():
             torch.accelerator.current_stream().synchronize()
         if self._has_stepped:  # the first step compiles the model
             # An island that idles takes few steps, so each of them decides.
@@ -81,8 +80,8 @@ class PaceKeeper:
         """Report the island's step time. Return its stride, and the step of the island that it follows or else 0."""
         if len(self._times) < 2 or session.transport is None:
             return 1.0, 0
-        step_s = median_low(self._times)
+        step_s = usual_s(self._times)
         fastest = session.transport.fastest_peer(step_s)
-        if fastest is None or stride(step_s, fastest.step_s) == 1:
+        if fastest is None or (ratio := stride(step_s, fastest.step_s)) == 1:
             return 1.0, 0
-        return stride(step_s, fastest.step_s), fastest.step
+        return ratio, fastest.step

@@ -400,11 +400,14 @@ class IslandCheckpointManager(WarmStart):
 
     def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
         """Load the DCP files. Raises UserError on all ranks if the model, optimizer or data does not match."""
+        keys: set[str] = set()
         with suppress(UserError, AttributeError, ImportError):  # the load reports unreadable metadata
-            if OPTIMIZER in state_dict and lacks_moments(names_in(checkpoint_id)):
+            if OPTIMIZER in state_dict or DATALOADER in state_dict:
+                keys = names_in(checkpoint_id)
+            if OPTIMIZER in state_dict and lacks_moments(keys):
                 del state_dict[OPTIMIZER]
         if self.began_with is None and isinstance(data := state_dict.get(DATALOADER), RankData):
-            data.keep_parts(stored_keys(checkpoint_id, "checkpoint.folder"))
+            data.keep_parts(keys)
         try:
             with checkpoint_group(self.pg):
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)

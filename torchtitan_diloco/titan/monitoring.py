@@ -32,7 +32,7 @@ def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
         "async_checkpoint": config.checkpoint.async_mode != "disabled",
         "transport": config.transport.kind,
         "sync_every": config.island.own_sync_every or config.semi_sync.sync_every,
-        "fragments": len(config.semi_sync.module_fqns_per_fragment or ()) or config.semi_sync.fragments,
+        "fragments": config.semi_sync.fragment_count,
         "overlap": config.semi_sync.overlap,
         "optimizer": config.inner_settings,
         "package_version": __version__,

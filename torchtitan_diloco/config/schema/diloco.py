@@ -323,6 +323,11 @@ class SemiSyncConfig:
         return method_traits(self.method)
 
     @property
+    def fragment_count(self) -> int:
+        """The number of fragments, which explicit lists of modules override."""
+        return len(self.module_fqns_per_fragment or ()) or self.fragments
+
+    @property
     def follows_fastest(self) -> bool:
         """Whether the run's steps are those of its fastest island."""
         return self.keep_pace or self.traits.hub_clock
@@ -330,8 +335,7 @@ class SemiSyncConfig:
     @property
     def trains_during_slots(self) -> bool:
         """Whether steps can follow a send before its result: in the overlap, or after a slower island's early send."""
-        fragments = len(self.module_fqns_per_fragment or ()) or self.fragments
-        return self.overlap > 0 or (self.keep_pace and fragments > 1)
+        return self.overlap > 0 or (self.keep_pace and self.fragment_count > 1)
 
     @property
     def keeps_overlap(self) -> bool:
