@@ -22,7 +22,7 @@ import torch
 from torch import nn
 
 from harness.deployment import VirtualDeployment
-from harness.links import Connection, Way, split
+from harness.links import Connection, Way
 from harness.releases import REPO
 from harness.sites import LinkedSite
 from harness.virtual_feed import LeasedFeed
@@ -141,12 +141,16 @@ class RatedLink(Way):
         """Yield the sizes of a transfer's pieces as they arrive. None exceeds a result or a tick."""
         simulation = self.deployment
         queue = self._queues[direction]
-        piece = min(self._result_bytes, TICK_S * self.rates[direction] / simulation.scale)
+        # The hub waits for a joiner to download a whole number of results' bytes, and other pieces would overshoot that.
+        per_tick = TICK_S * self.rates[direction] / simulation.scale
+        fewest = 2 if nbytes > self._result_bytes else 1
+        piece = math.ceil(self._result_bytes / max(fewest, math.ceil(self._result_bytes / per_tick)))
         simulation.clock.sleep(self._latency_s[direction])
         queue.append(ticket := object())
         try:
             simulation.clock.wait_for(lambda: queue[0] is ticket)
-            for size in split(nbytes, math.ceil(nbytes / piece)):
+            for start in range(0, nbytes, piece):
+                size = min(piece, nbytes - start)
                 simulation.wires[direction].carry(size * simulation.scale, self.rates[direction])
                 yield size
         finally:
