@@ -73,6 +73,7 @@ class Outcome(SlotResult):
         needs_checkpoint: Asks the island to save now, because a peer has left with a newer model than its last
             checkpoint.
         discount: In a decoupled island's receipt, the share of its weight that the delta has kept.
+        recorded: See ``OuterState.commit``.
     """
 
     status: Literal["committed", "failed", "behind", "withdrawn", "open"]
@@ -82,6 +83,7 @@ class Outcome(SlotResult):
     bytes_received: int = 0
     needs_checkpoint: bool = False
     discount: float = 1.0
+    recorded: tuple[int, ...] = ()
 
     def apply(self, state: OuterState, fragment: int) -> None:
         """Advance ``fragment`` of ``state`` past the slot, if the slot committed or failed."""
@@ -97,6 +99,7 @@ class Outcome(SlotResult):
                 self.members,
                 self.asked,
                 self.requests,
+                self.recorded,
             )
         elif self.status == "failed":
             state.fail(self.slot)
@@ -202,7 +205,6 @@ class Hello:
         together: One launcher starts all of the run's islands, so they wait for each other as in a new run.
         lost_checkpoints: If the island's checkpoints are gone, the error to raise rather than supply the run's state.
         restored_standing: The ``OuterState.standing`` of the checkpoint that this job has loaded, or 0.
-        on_merge: ``TokenAccount.note_merge``, for a transport that has no receipts after a crash.
     """
 
     island: int
@@ -222,7 +224,6 @@ class Hello:
     together: bool = False
     lost_checkpoints: str = ""
     restored_standing: int = 0
-    on_merge: Callable[[int, int, int, str], None] | None = None
 
     @property
     def member(self) -> Member:

@@ -27,6 +27,7 @@ class FragmentDescription(TypedDict):
     trail: NotRequired[str]
     amendments: NotRequired[list[dict[str, Any]]]
     extra: NotRequired[list[str]]
+    last_merges: NotRequired[dict[IslandKey, Natural]]
 
 
 class StateDescription(TypedDict):

@@ -64,6 +64,8 @@ class FragmentState:
         amendments: Amendments adopted by this fragment's slots.
         extra: Further tensors of the anchor's size, by name: the optimizer's other state and the averaged inner moments.
         consensus, norms: Measured by the last slot. They are neither stored nor healed.
+        last_merges: Over gloo, the slot that last merged a delta of each island. After a crash, the island looks up its
+            open slots here, because no hub holds its receipts.
     """
 
     anchor: torch.Tensor
@@ -77,6 +79,7 @@ class FragmentState:
     extra: Mapping[str, torch.Tensor] = field(default_factory=dict)
     consensus: ConsensusSums | None = None
     norms: StepNorms | None = field(default=None, compare=False)
+    last_merges: Mapping[str, int] = field(default_factory=dict)
 
     def buffers(self) -> dict[str, torch.Tensor]:
         """Return all tensors other than the anchor, by name."""
@@ -94,6 +97,8 @@ class FragmentState:
             entry["amendments"] = [amendment.to_json() for amendment in self.amendments]
         if self.extra:
             entry["extra"] = sorted(self.extra)
+        if self.last_merges:
+            entry["last_merges"] = dict(sorted(self.last_merges.items()))
         return entry
 
 
@@ -274,6 +279,7 @@ class OuterState:
         members: Mapping[int, Holds],
         asked: Mapping[str, Changes] = MappingProxyType({}),
         requests: Mapping[int, Request] = MappingProxyType({}),
+        recorded: Sequence[int] = (),
     ) -> FragmentState:
         """Commit a slot, creating a new anchor version.
 
@@ -283,6 +289,7 @@ class OuterState:
             members: All recipients of the result, with their shards.
             asked: Requested amendments, by id.
             requests: The members' requests for leases, with elastic data.
+            recorded: The islands for which ``FragmentState.last_merges`` gets this slot.
         """
         old = self.states[fragment]
         amendments = adopt(old.amendments, asked, slot + len(self.states))
@@ -294,8 +301,9 @@ class OuterState:
         trail = extend(old.trail, lineage)
         counted = (old.version + 1, advance.digest, lineage, old.tokens + tokens, trail, amendments)
         extra = {**old.extra, **advance.extra}
+        merges = {**old.last_merges, **dict.fromkeys(map(str, recorded), slot)}
         committed = FragmentState(
-            advance.anchor, advance.momentum, *counted, extra, advance.consensus, advance.norms
+            advance.anchor, advance.momentum, *counted, extra, advance.consensus, advance.norms, merges
         )
         self.states[fragment] = committed
         if requests:
@@ -417,7 +425,10 @@ class OuterState:
                 entry["tokens"],
                 entry.get("trail", ""),
             )
-            states.append(FragmentState(anchor, momentum, *history, amendments_of(entry), extra))
+            merges = entry.get("last_merges", {})
+            states.append(
+                FragmentState(anchor, momentum, *history, amendments_of(entry), extra, last_merges=merges)
+            )
         self.states, self.slot, self.positions = states, described["slot"], described["positions"]
         self.members = {int(island): holds for island, holds in described["members"].items()}
         self.rollbacks = rollbacks_of(described)

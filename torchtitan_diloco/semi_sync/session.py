@@ -164,7 +164,6 @@ class Session:
             together=setup.starts_together and not self.rejoins,
             lost_checkpoints="" if self.state.slot else setup.lost_checkpoints(),
             restored_standing=self.restored_standing,
-            on_merge=self._account.note_merge,
         )
 
     def _require_latest_model(self, error: str) -> None:

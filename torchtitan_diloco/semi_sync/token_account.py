@@ -20,7 +20,6 @@ from torchtitan_diloco.outer.lineage import MARK, has_ancestor
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.rollback import since
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import threading
 
 logger = logging.getLogger(__name__)
 
@@ -31,16 +30,10 @@ HISTORY = 16  # merges remembered per fragment
 
 
 class Delta(Struct, array_like=True):
-    """A delta whose outcome the island has yet to apply.
-
-    Attributes:
-        reach: A data position that the run commits if and only if the delta is merged.
-        result: The fragment's version and lineage, once the transport has seen the delta merged.
-    """
+    """A delta whose outcome is unknown. ``reach`` is a data position that the run commits if and only if it is merged."""
 
     tokens: int
     reach: tuple[str, int] | None = None
-    result: tuple[int, str] | None = None
 
 
 class MergeTotal(Struct, array_like=True):
@@ -89,7 +82,6 @@ class TokenAccount:
         self._shares = [size / sum(sizes) for size in sizes]
         self._stored = Stored(run_id, [FragmentAccount() for _ in sizes])
         self._file: InPlaceFile | None = None
-        self._writing = threading.RLock()
         self._reach: tuple[str, int] | None = None  # of the latest delta
         self._is_open = False
         self._changed = False
@@ -147,13 +139,6 @@ class TokenAccount:
         self._reach = reach or self._reach
         self._changed = True
         self._write()
-
-    def note_merge(self, index: int, number: int, version: int, lineage: str) -> None:
-        """Record a merge from the transport's thread, in case the island crashes before it applies the result."""
-        delta = self.fragments[index].sent.get(number)
-        if delta is not None and delta.result is None:
-            delta.result = version, lineage[:MARK]
-            self._write()
 
     def settle(
         self, index: int, number: int, merged: bool, version: int, lineage: str = "", discount: float = 1.0
@@ -253,10 +238,10 @@ class TokenAccount:
                 if receipts and (receipt := receipts.find(number)):
                     discount = receipt.discount
                     merged = receipt.merged and receipt.slot < outer.slot
-                elif delta.result:
-                    merged = has_ancestor(outer.describe()["fragments"][index], *delta.result)
+                elif state.last_merges.get(str(self._trace.island)) == number:
+                    merged = True
                 else:
-                    # Without a hub's receipt, only the committed data positions can show a merge.
+                    # Without either record, only the committed data positions can show a merge.
                     # The default is a position that no run reaches.
                     name, end = delta.reach or ("", 1)
                     merged = number < outer.slot and outer.committed_positions().get(name, 0) >= end
@@ -287,11 +272,10 @@ class TokenAccount:
                 self.retain(index, 0, "run_ended")
         self._changed = True
         self.publish()
-        with self._writing:
-            if self._file is not None:
-                self._file.close()
-            self._file = None
-            self._is_open = False
+        if self._file is not None:
+            self._file.close()
+        self._file = None
+        self._is_open = False
 
     # ---- storing and reporting -------------------------------------------------------------------------------------
 
@@ -366,10 +350,10 @@ class TokenAccount:
             self._logged = counts.lost
 
     def _write(self, durable: bool = False) -> None:
-        with self._writing, suppress(OSError):  # the disk may be full; the next step retries
-            if self._trace.folder is None or not self._is_open:
-                return
-            data = msgspec.json.encode(self._stored) + b"\n"
+        if self._trace.folder is None or not self._is_open:
+            return
+        data = msgspec.json.encode(self._stored) + b"\n"
+        with suppress(OSError):  # the disk may be full; the next step retries
             if self._file is None:
                 self._file = InPlaceFile(self._trace.folder / FILE)
             self._file.write(data, durable=durable)

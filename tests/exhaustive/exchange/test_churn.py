@@ -5,10 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.exhaustive.exchange.churn import KINDS, PHASES, Churn, Event, drawn, run_drawn
-from tests.helpers.mutations import Fault as Planted
-from tests.helpers.mutations import plant
 from tests.helpers.seeds import run_seeds, seed_ranges
-from torchtitan_diloco.exchange.peer import protocol
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(ci=20, slow=120, sweep=1000))
@@ -27,28 +24,14 @@ def test_islands_that_come_and_go(seeds: range) -> None:
 FROZEN_BEFORE_IT_CONFIRMS = Churn(
     2, 5, events=(Event("freeze", "bulk", 1.8372087364134817, 8, 4.004129157509453),), seed=60
 )
-"""The others give the attempt up; what they had confirmed before that comes to the island when it thaws."""
+"""The other island evicts the frozen one, which gets the other's confirmation when it thaws."""
 
 
-def test_a_thawed_island_does_not_commit_what_the_others_have_given_up(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    FROZEN_BEFORE_IT_CONFIRMS.run()
-    planted: Planted[None] = Planted(
-        "an island that was away takes late confirmations",
-        protocol,
-        "        for offer in list(self.offers.values()):\n            if offer.confirming:\n"
-        "                effects += self._resolve(offer)\n            elif",
-        "        for offer in []:\n            if offer.confirming:\n"
-        "                effects += self._resolve(offer)\n            elif",
-        None,
-    )
-    plant(planted, monkeypatch)
-    with pytest.raises(AssertionError, match="two digests"):
-        FROZEN_BEFORE_IT_CONFIRMS.run()
+def test_a_thawed_island_ends_with_the_history_of_the_others() -> None:
+    assert FROZEN_BEFORE_IT_CONFIRMS.run().several_ends() == [False, False]
 
 
-ENDED_APART = Churn(
+LOST_CONFIRMATION = Churn(
     2,
     8,
     events=(Event("partition", "bulk", 5.0, 4, 7.5), Event("freeze", "training", 7.8, 11, 6.7)),
@@ -57,9 +40,9 @@ ENDED_APART = Churn(
 """In the last slot one has all confirmations, while its own never comes to the other, which then goes on alone."""
 
 
-def test_islands_that_lose_one_another_in_the_last_slot_may_end_apart_and_both_see_it() -> None:
-    run = ENDED_APART.run()
-    assert run.late and run.several_ends() == [True, True]
+def test_islands_that_lose_one_another_in_the_last_slot_end_with_one_model() -> None:
+    run = LOST_CONFIRMATION.run()
+    assert run.late and run.several_ends() == [False, False]
     assert [actor.log[-1] for actor in run.living()] == [(7, "committed")] * 2
 
 

@@ -16,6 +16,7 @@ FAST_S, EVERY = 4.0, 12
 INTERVAL_S = FAST_S * EVERY
 REGRESSIONS = (
     7,  # an island skips past the end of the budget, and stops before the last slot
+    1211,  # an island is evicted while its confirmation is on the way
 )
 
 

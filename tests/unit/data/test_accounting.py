@@ -12,6 +12,7 @@ from torchtitan_diloco.data.auditing.audit import Account, Report, audit
 from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.exchange.peer.messages import Confirm
+from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 
 
@@ -124,12 +125,13 @@ def test_samples_of_a_non_finite_window_are_lost_with_their_cause(tmp_path: Path
 
 
 def test_what_an_island_had_passed_over_in_a_slot_that_the_other_commits_without_it_is_not_lost(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Island 1, whose weights are not finite, hears island 0's confirmation, commits, and is lost before its own is heard.
 
-    Island 0 commits the same anchor alone, so that only island 1 has passed the samples over.
+    Island 0, of a release before 0.7.0, commits the same anchor alone, so that only island 1 has passed the samples over.
     """
+    monkeypatch.setattr(SlotProtocol, "_resolve", lambda self, offer: self._abort(offer, "a member was lost"))
     whole = [source("a", 50, shards=4)]
     run = Schedule(tmp_path, [whole, whole], seed=5, slots=5, calm=True)
     poison(run, island=1, number=1)

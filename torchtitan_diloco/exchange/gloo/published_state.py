@@ -20,8 +20,6 @@ class PublishedState:
 
     def __init__(self, offer: Callable[[OuterState], None]) -> None:
         self._offer = offer
-        self.on_merge: Callable[[int, int, int, str], None] | None = None
-        """See ``Hello``."""
         self._lock = Lock()
         self._held: OuterState | None = None
         self._settled: dict[int, tuple[Header, Outcome]] = {}
@@ -56,7 +54,4 @@ class PublishedState:
             if not (is_settled and has_same_base):
                 break  # the island is behind or has healed; the training thread determines where to continue
             outcome.apply(state, header.fragment)
-            if self.on_merge and header.island in outcome.participants:
-                merged = state.states[header.fragment]
-                self.on_merge(header.fragment, outcome.slot, merged.version, merged.lineage)
         self._offer(state)

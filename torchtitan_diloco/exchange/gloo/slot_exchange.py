@@ -271,6 +271,7 @@ class SlotExchange:
             self.data_plane.failed(outcome.slot)
         sent, received = self.traffic.close(outcome.slot)
         began, header = self._offered.pop(outcome.slot)
+        outcome = replace(outcome, recorded=outcome.participants)
         # Healing peers get the result now, up to ``overlap`` steps before training applies it.
         self._on_outcome(header, outcome)
         outcome = replace(

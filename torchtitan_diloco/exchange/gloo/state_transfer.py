@@ -54,8 +54,6 @@ class StateTransfer:
     def join(self, hello: Hello, state: OuterState, adopted: Callable[[OuterState, int], None]) -> Joined:
         """Implement ``Transport.join``. ``adopted`` is called with each state and step that the island continues from."""
         connection = self._connection
-        if self._committed is not None:
-            self._committed.on_merge = hello.on_merge
 
         def must_follow_rollback() -> bool:
             return connection.is_rolled_back and not hello.finished

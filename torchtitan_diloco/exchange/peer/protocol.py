@@ -3,15 +3,12 @@
 A transport feeds it events (offers, messages, epochs, transfer results, ticks) and executes the returned effects. The same
 code runs over real sockets and in the in-memory harness.
 
-An *attempt* is (slot, epoch). It commits on an island only when every participant has confirmed the same digest. After
+An *attempt* is (slot, epoch). It commits on an island when every participant has confirmed the same digest. After
 confirming, an island cannot abort on its own, because peers may have seen all confirmations. If a participant is lost, the
-lowest survivor queries the others and decides: committed if any of them committed, otherwise aborted, since queried
-members reject late confirmations. Before confirming, an island may leave freely. An aborted attempt is retried under the
-next epoch. A slot fails after ``MAX_TRIES`` failed transfers among the same members; membership changes alone never fail
-it.
-
-An island can commit although its own confirmation never reaches the others. It then heals at the next slot, or reports
-a fork if there is none.
+lowest survivor queries the others and decides: committed if all of them have confirmed, and otherwise aborted. The lost
+island can have committed only in the first case, so its history never conflicts with theirs. Before confirming, an island
+may leave freely, though its delta may still be merged. An aborted attempt is retried under the next epoch. A slot fails
+after ``MAX_TRIES`` failed transfers among the same members; membership changes alone never fail it.
 """
 
 from collections.abc import Mapping
@@ -141,7 +138,7 @@ class SlotProtocol:
     def lost_touch(self, reason: str) -> list[Effect]:
         """This island was frozen or cut off for so long that the others may have continued without it.
 
-        Confirmations that arrive now may be outdated. So it leaves the attempts that it has not confirmed, and asks
+        Its open transfers may never end. So it leaves the attempts that it has not confirmed, and asks
         its peers how the others have ended.
         """
         effects: list[Effect] = []
@@ -502,4 +499,5 @@ class SlotProtocol:
         missing = [m for m in survivors if m.island not in offer.answers]
         if missing:
             return [Send(member, ask) for member in missing]
-        return self._abort(offer, "a member was lost before all had confirmed")
+        # All survivors have confirmed, so the lost member may have committed. An abort would then fork the run.
+        return self._commit(offer, offer.confirms[min(offer.confirms)])
