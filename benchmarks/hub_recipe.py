@@ -22,7 +22,6 @@ import sys
 import tempfile
 import threading
 import time
-import tomllib
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -38,6 +37,7 @@ from harness.hub_islands import together
 from harness.measured_hub import MeasuredHub
 from harness.releases import REPO, extract
 from harness.scripted_islands import ScriptedIsland
+from harness.settings import recipe_tables
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.outer import MergeConfig, MergeGroup, OuterConfig
@@ -99,7 +99,7 @@ def measure_hub(source: Path, config: RunConfig, rounds: int) -> dict[str, Any]:
         folder = HubFolder(Path(name))
         folder.create(spec.run_id, ["localhost"], 29520, spec.islands, days=30)
         flags = ["--syncer.bind=127.0.0.1:0", f"--syncer.write_backlog_mb={max(1, backlog_mb)}"]
-        table = tomllib.loads(RECIPE.read_text())["hub"]  # the islands send the other settings
+        table = recipe_tables(RECIPE)["hub"]  # the islands send the other settings
         del table["result_log_size"]  # the default forces a save within the measured rounds
         Path(name, RECIPE.name).write_text(
             tomli_w.dumps({"syncer": table})

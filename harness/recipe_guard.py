@@ -4,12 +4,12 @@ Time is in steps of the fastest site. A comparison's passes take as long as thos
 """
 
 import math
-import tomllib
 from dataclasses import replace
 from functools import cache
 from typing import Any
 
 from harness.guarded_runs import Case, Island, Result
+from harness.settings import recipe_tables
 from harness.simulation import RECIPE
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.planning.link import Link
@@ -17,7 +17,7 @@ from torchtitan_diloco.planning.scenario import build_scenario
 from torchtitan_diloco.sweep.grid import flatten
 
 EXCHANGE_STEPS = 1.0  # of the fastest site, for an upload and a download on 2 Gbit/s
-SETTINGS: dict[str, Any] = dict(flatten(tomllib.loads(RECIPE.read_text())["semi_sync"], ""))
+SETTINGS: dict[str, Any] = dict(flatten(recipe_tables(RECIPE)["semi_sync"], ""))
 SYNC_EVERY: int = SETTINGS["sync_every"]
 FRAGMENTS: int = SETTINGS["fragments"]
 TRAINED_STEPS = 180

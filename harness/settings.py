@@ -2,13 +2,16 @@
 
 import copy
 import tempfile
+import tomllib
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import tomli_w
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.config.schema.fields import display_name, get
 from torchtitan_diloco.config.schema.run import RunConfig
 
 Settings = dict[str, Any]
@@ -25,6 +28,16 @@ def with_settings(base: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[
             table = table.setdefault(part, {})
         table[name] = value
     return tables
+
+
+def recipe_tables(file: Path) -> dict[str, Any]:
+    """Return the tables of a recipe, with the values of its edition written out in place of ``job.edition``."""
+    resolved = load_config(file)
+    tables = tomllib.loads(file.read_text())
+    del tables["job"]["edition"]
+    return with_settings(
+        tables, {display_name(key): get(resolved.config, key) for key in sorted(resolved.from_edition)}
+    )
 
 
 def run_config(settings: Mapping[str, Any], base: Mapping[str, Any] | None = None) -> RunConfig:

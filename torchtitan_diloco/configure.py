@@ -12,6 +12,7 @@ from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
+from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.planning.resources import checkpoint_size
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.version import V04
@@ -29,6 +30,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     """
     require_allocated_gpus()
     require_supported(resolved.config)
+    require_stored_settings(resolved.config, resolved.from_edition)
     cpu.install()
     from torchtitan_diloco.checkpoint.cooldown import with_cooldown
     from torchtitan_diloco.checkpoint.model_record import BOS, recorded_settings

@@ -13,6 +13,7 @@ import tomli_w
 from harness.hub_islands import RUN
 from harness.ports import free_port
 from harness.real_run import REPO, HandStarted, offline
+from harness.settings import recipe_tables
 from tests.helpers.event_schema import problems
 from torchtitan_diloco.cli import amend
 from torchtitan_diloco.cli import eval as eval_command
@@ -27,7 +28,7 @@ ROUND = 2 * SYNC_EVERY * SEQ_LEN  # tokens of the two islands that finish
 
 def settings_of(corpus):
     """The 14B recipe with a tiny model, for two islands."""
-    settings = tomllib.loads((REPO / "train_configs/14b_decoupled.toml").read_text())
+    settings = recipe_tables(REPO / "train_configs/14b_decoupled.toml")
     del settings["islands"], settings["hub"]
     settings["model"] |= {
         "n_layers": 1, "dim": 32, "n_heads": 2, "n_kv_heads": 1, "head_dim": 16, "ffn_dim": 64, "vocab_size": 2048,

@@ -3,7 +3,6 @@
 Inductor has no backward kernel for FlexAttention on a CPU, so the traced graphs run as they are.
 """
 
-import tomllib
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -17,13 +16,14 @@ from torchtitan.models.common import attention
 
 from harness.events import events
 from harness.real_run import REPO
+from harness.settings import recipe_tables
 from tests.helpers import held_out_run
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.titan import cpu
 
 
 def write_recipe(run: Path, corpus: Path) -> str:
-    recipe = tomllib.loads((REPO / "train_configs/14b_decoupled.toml").read_text())
+    recipe = recipe_tables(REPO / "train_configs/14b_decoupled.toml")
     for section in ("islands", "island", "transport", "hub", "milestones", "checkpoint"):
         del recipe[section]
     recipe["job"] = {"dump_folder": str(run.parent), "name": run.name}

@@ -2,13 +2,13 @@
 
 import contextlib
 import signal
-import tomllib
 
 import pytest
 import tomli_w
 
 from harness.hub_islands import RUN
 from harness.real_run import REPO, HandStarted
+from harness.settings import recipe_tables
 from tests.helpers.certificates import make_certificates
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess
@@ -28,7 +28,7 @@ def write_secret(path, text):
 @pytest.mark.timeout(1500)
 def test_two_stops_per_site_and_a_killed_hub_lose_nothing(tmp_path, corpus, monkeypatch):
     monkeypatch.delenv("FAST", raising=False)
-    recipe = tomllib.loads((REPO / "train_configs/14b_decoupled.toml").read_text())
+    recipe = recipe_tables(REPO / "train_configs/14b_decoupled.toml")
     recipe["model"] |= {
         "n_layers": 1, "dim": 32, "n_heads": 2, "n_kv_heads": 1, "head_dim": 16, "ffn_dim": 64, "vocab_size": 2048,
         "hf_assets_path": "bundled:bpe2048",

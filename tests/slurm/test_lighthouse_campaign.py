@@ -48,7 +48,7 @@ def shrink(file, corpus, address):
     run["optimizer"]["lr"] = 3e-3
     run["lr_scheduler"]["warmup_steps"] = 20
     run["compile"]["enable"] = False
-    run["activation_checkpoint"]["mode"] = "none"
+    run["activation_checkpoint"] = {"mode": "none"}
     run["loss"] = {"num_chunks": 1}
     run["validation"] |= {"freq": 100, "sequences": 8}
     run["debug"]["pace_step_seconds"] = 0.1

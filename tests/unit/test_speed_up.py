@@ -1,7 +1,6 @@
 """The speed-up benchmark: its search, its interpolation, its links, and the engines that it compares."""
 
 import math
-import tomllib
 from dataclasses import replace
 
 import pytest
@@ -13,9 +12,11 @@ from benchmarks.speed_up.comparison import SEEDS, TUNING_SEED, Comparison
 from benchmarks.speed_up.results import PUBLISHED, REAL, VIRTUAL, Results
 from benchmarks.speed_up.search import SEARCHES, START, climb
 from harness.releases import REPO
+from harness.settings import recipe_tables
 from tests.helpers.speed_up import in_corpus_folder  # noqa: F401
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.planning.link import parse_link
 from torchtitan_diloco.planning.scenario import build_scenario
@@ -142,10 +143,11 @@ def test_only_settings_that_equal_the_files_share_a_stored_run(tmp_path):
 
 
 def test_the_fleet_has_the_method_of_the_recipe():
-    recipe = dict(flatten(tomllib.loads(arms.RECIPE.read_text())["semi_sync"], "semi_sync."))
+    recipe = dict(flatten(recipe_tables(arms.RECIPE)["semi_sync"], "semi_sync."))
     fleet = arms.DECOUPLED | Comparison(Results(PUBLISHED, {})).search(arms.RECIPE_STEP_FLEET)[0]
-    assert recipe.keys() == arms.DECOUPLED.keys()
-    assert {key for key in recipe if recipe[key] != fleet[key]} == set()
+    assert recipe.keys() <= arms.DECOUPLED.keys()
+    config = load_config(arms.RECIPE).config
+    assert {key for key in arms.DECOUPLED if get(config, key) != fleet[key]} == set()
 
 
 def test_fragments_take_turns_on_the_hubs_link():

@@ -135,7 +135,7 @@ def recorded_settings(config: RunConfig) -> dict[str, Any]:
     return {
         "pretokenized": only_token_files(config),
         BOS: trains_with_bos(config),
-        "job": {"base": config.job.base},
+        "job": {"base": config.job.base, "edition": config.job.edition},
         "optimizer": {"lr": config.optimizer.lr},  # a branch compares it with its own
         "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
         **{name: as_data(getattr(config, name)) for name in sections},

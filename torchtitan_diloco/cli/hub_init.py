@@ -18,6 +18,7 @@ from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.hub.spool_mirrors import uses_rclone
+from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.listening import is_loopback, lacks_privilege, privileged_port_remedy
 from torchtitan_diloco.net.alert_receivers import check_receivers
 from torchtitan_diloco.sites.load import folders
@@ -105,6 +106,7 @@ def show_certificate(hub: Identity) -> None:
 def _write(
     run: Resolved, folder: RunHubFolder, islands: list[int], files: dict[str, str], hosts: Sequence[str], days: int
 ) -> None:  # fmt: skip
+    require_stored_settings(run.config, run.from_edition)
     if run.config.transport.ca_file == CA_CERT and not folder.has_authority:
         raise UserError(
             f"transport.ca_file: the hub has no {CA_CERT} to give to the sites; remove the setting if the hub's "

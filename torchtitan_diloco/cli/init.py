@@ -1,6 +1,7 @@
 """``torchtitan-diloco init``: write a starting TOML file from a bundled recipe."""
 
 import os
+import textwrap
 import tomllib
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -12,8 +13,9 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.cli.arguments import Parser, shown, shown_as_output
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.starting import Inputs, build
+from torchtitan_diloco.starting import CLUSTER_RECIPE, build
 from torchtitan_diloco.starting.draft import Draft, already_exists
+from torchtitan_diloco.starting.inputs import Inputs
 
 RECIPES = Path(assets.__file__).parent / "configs"
 """Links to the files in train_configs/. The first line of each is a comment with the command that runs it."""
@@ -24,6 +26,7 @@ FIRST_RECIPES = (
     "chat",
     "streaming",
     "decoupled",
+    CLUSTER_RECIPE,
     "llama3_8b",
     "14b_three_islands",
     "14b_decoupled",
@@ -36,11 +39,14 @@ class InitOptions:
     """Write a starting TOML file from a bundled recipe, and print the command that runs it.
 
     With --text, the file gets a tokenizer, a held-out share and a length that suit your text.
+
+    With --sites and --wan, it describes a run on Slurm clusters, with the sync settings that `plan` recommends. The default
+    model then has 150M parameters, and trains on a public corpus.
     """
 
     recipe: Annotated[str | None, tyro.conf.Positional, shown("RECIPE", DEFAULT_RECIPE)] = None
     """Name of the recipe to copy."""
-    output: Annotated[Path | None, shown_as_output("FILE", "RECIPE.toml")] = None
+    output: Annotated[Path | None, shown_as_output("FILE", "RECIPE.toml, or run.toml with --sites")] = None
     """The file to create. An existing file is never overwritten."""
     text: Annotated[str | None, shown("PATH", "the recipe's own data")] = None
     """Train on this text, Markdown, code, JSONL, CSV or Parquet file, or on a folder or quoted glob of them."""
@@ -53,7 +59,25 @@ class InitOptions:
     ] = None
     """A Hugging Face tokenizer, given as its folder or its Hub name (OWNER/NAME); or bundled:bpe2048."""
     model: Annotated[str | None, shown("MODEL", "the recipe's model, with random weights")] = None
-    """Continue this pretrained Llama or Qwen3 model, given as its folder or its Hub name (OWNER/NAME)."""
+    """Continue this pretrained Llama or Qwen3 model, given as its folder or its Hub name (OWNER/NAME). With --sites,
+    a flavor such as llama3:8B or qwen3:14B trains from scratch.
+    """
+    sites: Annotated[tuple[str, ...], shown("SITE...", "this machine")] = ()
+    """The clusters to train on, with one island each. `slurm sites` lists them."""
+    wan: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, shown("RATE,DELAY", "none")] = ()
+    """Rate and one-way delay of the sites' links, such as 2Gbit,25ms. Give it once, or once per site."""
+    nodes: Annotated[tuple[int, ...], shown("N...", "about four GPUs per billion parameters")] = ()
+    """Nodes of an island: one number for all sites, or one for each."""
+    accounts: Annotated[tuple[str, ...], shown("ACCOUNT...", "a placeholder")] = ()
+    """Slurm accounts: one for all sites, or one for each."""
+    host: Annotated[str | None, shown("HOST[:PORT]", "a placeholder")] = None
+    """The host of the hub or the Lighthouse, which all sites must reach."""
+    tokens: Annotated[str | None, shown("N", "20 per parameter")] = None
+    """The token budget of a run on clusters, such as 100B."""
+    step_s: Annotated[
+        tuple[float, ...], tyro.conf.UseAppendAction, shown("SECONDS", "estimated from the GPUs")
+    ] = ()
+    """Time of one inner step at the sites. Give it once, or once per site."""
     list: tyro.conf.FlagCreatePairsOff[bool] = False
     """List the recipes and exit."""
 
@@ -83,14 +107,16 @@ def main(argv: list[str]) -> int:
             print(f"{name:<{width}}  {tomllib.loads(text)['job']['description']}")
         return 0
 
-    name = DEFAULT_RECIPE if options.recipe is None else options.recipe.removesuffix(".toml")
-    output = options.output or Path(f"{name}.toml")
+    usual = CLUSTER_RECIPE if options.sites else DEFAULT_RECIPE
+    name = usual if options.recipe is None else options.recipe.removesuffix(".toml")
+    output = options.output or Path("run.toml" if options.sites else f"{name}.toml")
     if os.path.lexists(output):
         raise already_exists(output)
     inputs = Inputs(**{field.name: getattr(options, field.name) for field in fields(Inputs)})
     draft = draft_of(name, output, inputs)
     draft.write()
-    print(*draft.remarks, f"Wrote {output}. Review its settings, then run:\n\n  {draft.command}", sep="\n")
+    commands = textwrap.indent(draft.command, "  ")
+    print(*draft.remarks, f"Wrote {output}. Review its settings, then run:\n\n{commands}", sep="\n")
     return 0
 
 

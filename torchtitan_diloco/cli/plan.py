@@ -16,20 +16,17 @@ from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.gateways import broken_gateways
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.findings.model import checked_shape
+from torchtitan_diloco.findings.advice import Validator
 from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
-from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.planning import failures
 from torchtitan_diloco.planning.calibration import check_calibration, measured_paces
 from torchtitan_diloco.planning.display import show_goodput, show_plan
 from torchtitan_diloco.planning.epochs import epoch_warnings, source_uses
 from torchtitan_diloco.planning.estimate import estimate
 from torchtitan_diloco.planning.link import parse_link, parse_rate
-from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
 from torchtitan_diloco.planning.quota import quota_warnings, storage, storage_lines
 from torchtitan_diloco.planning.recommend import recommend
 from torchtitan_diloco.planning.resources import has_hub
@@ -40,8 +37,6 @@ from torchtitan_diloco.planning.scenario import (
     build_scenario,
     has_stated_size,
 )
-from torchtitan_diloco.planning.traffic import merge_rules
-from torchtitan_diloco.sites.network import broken_transport, sites_of
 
 MAX_FAILURES = 5e7
 """Larger simulations would take many minutes."""
@@ -149,7 +144,7 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
         if "," not in text
     ]
     plan = estimate(scenario)
-    advice = recommend(scenario, _Validator(options.file, overrides, config).accepts)
+    advice = recommend(scenario, Validator(options.file, overrides, config).accepts)
     plan.sources.extend(source_uses(config, {island.id: island.tokens for island in plan.islands}))
     stored = storage(scenario, plan)
     plan.warnings.extend(quota_warnings(scenario, plan, stored, resolved.written_paths))
@@ -165,46 +160,6 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     else:
         show_plan(plan, advice, console, list(storage_lines(stored)))
         print_findings(found)
-
-
-class _Validator:
-    """Says whether `validate` would find a new problem in the run's file after a change of its sync settings."""
-
-    def __init__(self, file: Path, overrides: list[str], config: RunConfig) -> None:
-        self._file = file
-        self._overrides = overrides
-        self._sites = sites_of(config, file)
-        self._known_problems = set(broken_transport(config, self._sites))
-        self._can_partition = {config.semi_sync.fragments: True}
-
-    def accepts(self, flags: list[str]) -> bool:
-        try:
-            config = load_config(self._file, [*self._overrides, *flags]).with_model().config
-        except UserError:
-            return False
-        if set(broken_transport(config, self._sites)) - self._known_problems:
-            return False
-        count = config.semi_sync.fragments
-        if count not in self._can_partition:
-            self._can_partition[count] = _can_partition(config)
-        return self._can_partition[count]
-
-
-def _can_partition(config: RunConfig) -> bool:
-    """Return whether the model has enough layers or tensors for its fragments."""
-    sync = config.semi_sync
-    shape = known_shape(config)
-    if shape and not config.model.freeze:  # building the model takes seconds
-        if sync.fragment_by != "tensor":
-            return sync.fragments <= shape.n_layers
-        if sync.fragments <= len(tensor_shapes(shape)):
-            return True
-        return merge_rules(sync) == {"mean"} and not outer_optimizer(sync.outer.name).whole_tensors
-    try:
-        checked_shape(config)
-    except UserError:
-        return False
-    return True
 
 
 def _check(options: PlanOptions, overrides: list[str]) -> None:

@@ -18,12 +18,12 @@ ABSENT = "none"
 def to_toml(config: RunConfig) -> str:
     """The configuration as TOML: every key, absent ones (None) left out. Loading it gives an equal configuration.
 
-    With job.base, absent ones are written as "none", since a key left out would come from the base. With [[islands]],
-    island.id is left out: the command line selects the island.
+    With job.base or an edition, absent ones are written as "none", since a key left out would come from there. With
+    [[islands]], island.id is left out: the command line selects the island.
     """
     config = deepcopy(config)
     escape_paths(config)
-    document = _plain(config, keep_absent=bool(config.job.base))
+    document = _plain(config, keep_absent=bool(config.job.base) or config.job.edition > 1)
     if config.islands:
         del document["island"]["id"]
     else:

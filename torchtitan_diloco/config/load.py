@@ -3,12 +3,13 @@
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import tomli
 
-from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config import edition, hf_config
 from torchtitan_diloco.config.corpus_names import rename_corpora
 from torchtitan_diloco.config.dump import to_toml
 from torchtitan_diloco.config.parsing.deferred import Deferred
@@ -32,8 +33,9 @@ from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
-from torchtitan_diloco.config.schema.fields import display_name, get, items, keys
+from torchtitan_diloco.config.schema.fields import display_name, get, items, keys, put
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError, Problems
 from torchtitan_diloco.config.validation.rules import WORLD, broken_ranges, broken_relations
@@ -57,8 +59,8 @@ def load_config(
     """Load and check one file, with command-line settings on top.
 
     Of a file with [[islands]], ``--island.id N`` among the overrides picks the settings of island N. Values come from the
-    command line, the island's table, the rest of the file, the function that job.base names, and the defaults, in this
-    order. All islands of the file are checked.
+    command line, the island's table, the rest of the file, the function that job.base names, job.edition and the
+    defaults, in this order. All islands of the file are checked.
 
     Args:
         path: TOML file. In its paths ``~`` and variables are expanded; relative paths stay
@@ -73,9 +75,10 @@ def load_config(
     loader.read_file()
     loader.read_command_line(as_arguments(overrides))
     loader.settle_islands()
-    loader.settle_outer_step()
     loader.settle_options(needs_plugins)
     loader.start_from_base()
+    loader.apply_edition()
+    loader.settle_outer_step()
     loader.check_rules()
     loader.problems.raise_if_any()
     layers = loader.layers(loader.picked)
@@ -256,7 +259,7 @@ class _Loader:
     def settle_outer_step(self) -> None:
         """Give the adaptive outer step its own defaults, because the usual ones already assume several islands."""
         layers = (self.written, self.command)
-        given = self.written.values | self.command.values
+        given = self.base.values | self.written.values | self.command.values
         for key, value in adaptive.DEFAULTS.items() if given.get(adaptive.SETTING) else ():
             if key not in given and not any(key in layer.bad for layer in layers):
                 self.written.put(key, value, place(adaptive.SETTING, layers))
@@ -304,7 +307,7 @@ class _Loader:
         """The initial members have the ids from 0. With elastic data, further tables describe sites that join later."""
         count, ids = len(self.islands), [island.table.id for island in self.islands]
         values = self.written.values | self.command.values
-        is_elastic = values.get("data.assignment") == "elastic"
+        is_elastic = (self.edition_values() | values).get("data.assignment") == "elastic"
         if is_elastic and _COUNT in values:
             if missing := next((str(i) for i in range(min(values[_COUNT], count + 1)) if i not in ids), None):
                 message = (
@@ -387,6 +390,42 @@ class _Loader:
                 self.base.put(key, value, "model.hf_config")
         except UserError as e:
             self.problems.add(place("model.hf_config", self.layers(None)), "model.hf_config", str(e))
+
+    # ---- the edition
+
+    def apply_edition(self) -> None:
+        """Put the edition's values in the lowest layer, and in the sources' tables."""
+        values = self.edition_values()
+        if not values:
+            return
+        for key in values.keys() - self.set_by_base():
+            self.base.put(key, values[key], edition.ORIGIN)
+        for layer in (self.written, self.command, *(island.layer for island in self.islands)):
+            sources = layer.values.get(_SOURCES, [])
+            for i, source in enumerate(sources):
+                key = f"{_SOURCES}[{i}].bos"
+                if source.prepare_from and key not in layer.where:
+                    sources[i] = replace(source, bos=edition.BOS)
+                    layer.where[key] = edition.ORIGIN
+
+    def edition_values(self) -> dict[str, Any]:
+        """Return the values that job.edition gives this run. Values outside their ranges count as absent."""
+        if (self.written.values | self.command.values).get(edition.KEY) != edition.LATEST:
+            return {}
+        stacks = [self.layers(island) for island in self.islands] or [self.layers(None)]
+        configs = [combine(layers) for layers in stacks]
+        for config in configs:
+            for key in keys().keys() & dict(broken_ranges(config)):
+                put(config, key, get(RunConfig(), key))
+        given = [self.set_by_base().union(*(layer.values for layer in layers[1:])) for layers in stacks]
+        return edition.fill(configs, given)
+
+    def set_by_base(self) -> set[str]:
+        """Return the keys that the config function has chosen. A user's function may have chosen a default on purpose."""
+        is_own = is_user_base((self.written.values | self.command.values).get("job.base", ""))
+        default = RunConfig()
+        shared = edition.KEYS.intersection(self.base.values)
+        return {key for key in shared if is_own or self.base.values[key] != get(default, key)}
 
     # ---- rules
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
+from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.parsing.expansion import PATHS
 from torchtitan_diloco.config.schema import legacy
 from torchtitan_diloco.config.schema.catalog import bases
@@ -34,7 +35,7 @@ _INTRODUCTION = """\
 
 <!-- Generated: python -m torchtitan_diloco.config.reference > docs/reference/config.md -->
 
-One TOML file describes a run. `torchtitan-diloco init` writes one to start from, and `torchtitan-diloco validate FILE`
+One TOML file describes a run. `torchtitan-diloco init` writes one to start from, and `torchtitan-diloco validate FILE --all`
 checks it and shows every value with its origin.
 
 ## The keys that most runs need
@@ -51,12 +52,14 @@ A value comes from the first of these places that sets it:
 2. the island's own `[[islands]]` table
 3. the rest of the file
 4. the TorchTitan config function that `job.base` names
-5. the default
+5. the [edition](#edition-2)
+6. the default
 
 TOML has no null. To unset an optional key that a later place in this list sets, write `"none"`.
 """
 
 ESSENTIALS = {
+    "job.edition": "Set it to 2 in a new run, for the [defaults that suit clusters](#edition-2).",
     "job.dump_folder": "Folder below which the run's checkpoints and logs are written.",
     "model.name": "Model family from TorchTitan.",
     "model.flavor": "Size of the model within its family.",
@@ -64,19 +67,36 @@ ESSENTIALS = {
     "data.sources": "The corpora to train on, one `[[data.sources]]` table with a `path` for each.",
     "training.seq_len": "Tokens per sequence; it must match the corpora.",
     "training.local_batch_size": "Sequences that each data-parallel rank processes at a time.",
-    "training.steps": "Length of the run in inner steps. Set `training.tokens` to end it by tokens instead.",
+    "training.global_batch_size": "Sequences in one optimizer step of an island.",
+    "training.tokens": "The run ends when this many tokens are merged.",
+    "training.steps": "Length of the learning-rate schedule, and of a run without `training.tokens`.",
     "optimizer.lr": "Peak learning rate of the inner optimizer.",
-    "checkpoint.enable": "Save checkpoints. Turn this on for any run that has to resume.",
+    "lr_scheduler.warmup_steps": "Steps over which the learning rate rises to its peak.",
+    "checkpoint.interval": "Steps between two checkpoints.",
     "semi_sync.method": 'How the islands synchronize. With `"decoupled"`, no island waits for another.',
     "semi_sync.sync_every": "Inner steps between two syncs (H).",
-    "semi_sync.outer.lr": "Learning rate of the outer optimizer.",
-    "semi_sync.codec.wire": 'Format in which updates are sent; `"bf16"` or `"int4"` reduces the traffic.',
+    "semi_sync.fragments": "Parts of the model that are sent in turn. `plan` recommends a number.",
+    "semi_sync.overlap": "Steps that an island trains during an exchange. `plan` recommends a number.",
     "transport.kind": 'How updates travel: directly (`"gloo"`), through a `"hub"`, or as files in a `"spool"`.',
     "transport.urls": "Addresses of the hub.",
     "islands": "One `[[islands]]` table per island, with its `id`, `site`, `nodes` and own settings.",
     "slurm.account": "Slurm account that the jobs charge.",
 }
 """The keys at the top of the page, each with its purpose. Their defaults come from the schema."""
+
+_EDITION = """## Edition 2
+
+`edition = 2` under `[job]` replaces the defaults on this page with the values below. An edition never changes after its
+release, and leaves the model, the inner optimizer and the schedule alone. See also
+[Add the edition to a run](../guides/upgrading.md#add-the-edition-to-a-run).
+
+- *Merged* runs are those of `diloco`, `local_sgd` and `decoupled`. A condition must hold for every island in the file.
+- Your own config function decides all of `[checkpoint]`, `[validation]`, `[comm]` and `[activation_checkpoint]`, so turn
+  checkpoints on there or in the file. One of [TorchTitan's](#jobbase) decides only the keys that it changes.
+- `keep_pace` and elastic data depend on timing. For a repeatable `diloco` run, set `semi_sync.keep_pace = false` and
+  `data.assignment = "shards"`.
+
+"""
 
 _PATHS = r"""## Paths
 
@@ -145,7 +165,11 @@ method is "sync", as it was too.
 
 def page() -> str:
     """The whole page, in Markdown."""
-    parts = [_introduction(), _PATHS + ", ".join(f"`{display_name(key)}`" for key in PATHS) + ".\n"]
+    parts = [
+        _introduction(),
+        _edition(),
+        _PATHS + ", ".join(f"`{display_name(key)}`" for key in PATHS) + ".\n",
+    ]
     for section, table in sections().items():
         rows = list(_rows(section, table))
         if rows:
@@ -164,6 +188,17 @@ def page() -> str:
     ]
     parts += [_bases(), _SECTIONS, _moved(), _fault_tolerance(), _retired()]
     return "\n".join(part.rstrip() + "\n" for part in parts)
+
+
+def _edition() -> str:
+    def rows() -> Iterator[tuple[str, ...]]:
+        for row in edition.TABLE:
+            for place, (key, value) in enumerate(row.values.items()):
+                text = value.wording if isinstance(value, edition.Derived) else f"`{json.dumps(value)}`"
+                yield "" if place else row.wording, f"`{display_name(key)}`", text
+        yield "With `prepare_from` in a source", "that source's `bos`", f'`"{edition.BOS}"`'
+
+    return _EDITION + markdown_table("Runs", "Key", "Value", rows=rows())
 
 
 def _introduction() -> str:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT, ConfigError
@@ -16,7 +17,7 @@ class Resolved:
     config: RunConfig
     """The selected island's configuration, or the run's if none of the [[islands]] is selected."""
     origins: dict[str, str]
-    """Dotted key -> "default", "base NAME", "FILE:LINE" or "command line"; for every key."""
+    """Dotted key -> "default", "edition 2", "base NAME", "FILE:LINE" or "command line"; for every key."""
     path: Path
     """The file as given."""
     notes: list[str]
@@ -30,8 +31,15 @@ class Resolved:
     def written(self) -> frozenset[str]:
         """The keys that the user set, as opposed to defaults and values from job.base."""
         return frozenset(
-            k for k, origin in self.origins.items() if origin != DEFAULT and not origin.startswith("base ")
+            k
+            for k, origin in self.origins.items()
+            if origin not in (DEFAULT, edition.ORIGIN) and not origin.startswith("base ")
         )
+
+    @property
+    def from_edition(self) -> frozenset[str]:
+        """The keys whose values come from job.edition."""
+        return frozenset(key for key, origin in self.origins.items() if origin == edition.ORIGIN)
 
     def with_model(self) -> "Resolved":
         """Return self. Raises ConfigError if no model was chosen explicitly."""

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import get_args
 
+from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.validation.errors import ConfigError
 from torchtitan_diloco.errors import Finding, Severity, UserError
@@ -29,16 +30,16 @@ class Purpose:
 
     def only_stopping(self) -> "Purpose":
         """Return this purpose without the checks that cannot stop the command."""
-        return replace(self, skips=tuple(each for each in checks.ALL if each not in self.stops_at))
+        return replace(self, skips=(*self.skips, *(each for each in checks.ALL if each not in self.stops_at)))
 
 
-_FATAL_ANYWHERE = (checks.tensors, checks.raw_sources)
+_FATAL_ANYWHERE = (checks.tensors, checks.raw_sources, checks.added_edition)
 _FILES = (checks.island_files, checks.hub_files)
 
 VALIDATE = Purpose(stops_at=checks.ALL, may_import_torch=True)
 RUN = Purpose(
     stops_at=(*_FATAL_ANYWHERE, checks.software, checks.corpora, checks.callbacks),
-    skips=(checks.sites, *_FILES),
+    skips=(checks.sites, checks.added_edition, *_FILES),
 )
 PLAN = Purpose(skips=(*_FILES, checks.estimates))
 HUB_HOST = Purpose(skips=(*_FILES, checks.callbacks))
@@ -88,7 +89,16 @@ def check(
                     severity="note",
                 )
             )
-    return list(dict.fromkeys(sorted(found, key=lambda finding: get_args(Severity).index(finding.severity))))
+    shown = _without_replaced_notes(found, resolved)
+    return list(dict.fromkeys(sorted(shown, key=lambda finding: get_args(Severity).index(finding.severity))))
+
+
+def _without_replaced_notes(found: list[Finding], resolved: Resolved) -> list[Finding]:
+    """Leave out the notes on single defaults if a note advises the edition, which changes them all."""
+    if not any(each.key == edition.KEY and each.severity == "note" for each in found):
+        return found
+    defaults = edition.KEYS - resolved.written
+    return [each for each in found if each.severity != "note" or each.key not in defaults]
 
 
 def _apply(one: Check, subject: Subject, purpose: Purpose) -> Iterator[Finding]:

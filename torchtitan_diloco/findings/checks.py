@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from urllib.parse import urlsplit
 
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
+from torchtitan_diloco.config.validation.lighthouse import is_queued
 from torchtitan_diloco.config.validation.merging import merging_warnings
 from torchtitan_diloco.config.validation.model import shape_problems
 from torchtitan_diloco.config.validation.paths import absent_paths
@@ -19,9 +22,12 @@ from torchtitan_diloco.data.reading.checks import (
     initial_load_warnings,
     unprepared_sources,
 )
+from torchtitan_diloco.data.reading.run_sources import is_new
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
+from torchtitan_diloco.island.edition_change import hub_settings, require_stored_settings
+from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
@@ -65,6 +71,29 @@ def settings(run: Subject) -> Iterator[str]:
     yield from (Finding.of(note, "note") for note in run.resolved.notes if note not in of_run)
     for view in run.views:
         yield from setting_notes(view, origins)
+
+
+def missing_edition(run: Subject) -> Iterator[str]:
+    """Advise the latest edition for a run on clusters that has not begun."""
+    config = run.config
+    sync = config.semi_sync
+    if edition.KEY in run.resolved.written or sync.num_islands == 1 or not sync.traits.shared_anchor:
+        return
+    hosts = [urlsplit(url).hostname for url in (*config.transport.urls, config.lighthouse.address)]
+    is_remote = any(host and not is_loopback(host) for host in hosts)
+    if (is_queued(config) or is_remote) and is_new(config) and not hub_settings(config):
+        yield Finding(
+            f"{edition.KEY} is not set, so the run has the oldest defaults, with which it starts only if the sites leave "
+            "their queues together, and evicts a site after five silent seconds",
+            f"if no site has trained yet, write edition = {edition.LATEST} under [job] "
+            "(docs/reference/config.md#edition-2), and otherwise edition = 1",
+            severity="note",
+        )
+
+
+def added_edition(run: Subject) -> Iterable[str]:
+    require_stored_settings(run.config, run.resolved.from_edition)
+    return ()
 
 
 def sites(run: Subject) -> Iterator[str]:
@@ -179,6 +208,8 @@ def _errors(messages: Iterable[str]) -> Iterator[Finding]:
 
 
 ALL: tuple[Check, ...] = (
+    missing_edition,
+    added_edition,
     settings,
     sites,
     software,

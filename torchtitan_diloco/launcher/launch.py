@@ -170,7 +170,8 @@ def launch(request: Request, edges: Dependencies) -> int:
         meeting.check()
     folder = RunFolder(Path(config.job.dump_folder) / config.job.name)
     try:
-        decision = decide(folder, config, fresh=request.fresh)
+        from_edition = request.resolved.from_edition if request.resolved else ()
+        decision = decide(folder, config, fresh=request.fresh, from_edition=from_edition)
         with stop.interrupting():
             data = edges.prepare(config, request.ranks)
         if decision.plan is Plan.CONTINUE and decision.earlier is not None:

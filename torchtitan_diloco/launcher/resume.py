@@ -10,6 +10,7 @@ from torchtitan_diloco.config.load import agreement, load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.edition_change import require_earlier_settings
 from torchtitan_diloco.launcher.folder import CONFIG, RUN, DataIdentity, PreviousRun, RunFolder
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.outer.amendments import differences
@@ -32,8 +33,13 @@ class Decision:
     earlier: PreviousRun | None = None
 
 
-def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
+def decide(
+    folder: RunFolder, config: RunConfig, *, fresh: bool, from_edition: Collection[str] = ()
+) -> Decision:
     """Compare the folder's contents with the requested run, without modifying anything.
+
+    Args:
+        from_edition: See `Resolved.from_edition`.
 
     Raises:
         UserError: The previous run is unfinished or is being extended, and its settings are incompatible. Or it would be
@@ -75,6 +81,7 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
         _require_outside(folder, config)
         return Decision(Plan.ASIDE, f"{folder.path} holds a run that is done at {end}", earlier)
     holds = f"{folder.path} holds {'an unfinished' if unfinished else 'a finished'} run"
+    require_earlier_settings(config, from_edition, before)
     _require_agreement(
         before, config, holds, earlier.amended | {"transport.streams", "semi_sync.num_islands"}
     )

@@ -7,6 +7,7 @@ from rich.console import Console
 from rich.table import Table
 
 from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.schema.fields import display_name
 from torchtitan_diloco.planning.batches import Batch, Share
 from torchtitan_diloco.planning.epochs import source_lines
 from torchtitan_diloco.planning.estimate import Estimate
@@ -136,7 +137,7 @@ def _toml_lines(advice: Recommendation) -> Iterator[str]:
     tables: dict[str, list[str]] = {}
     for flag in advice.flags[::2]:
         key = flag.removeprefix("--")
-        table, _, name = key.rpartition(".")
+        table, _, name = display_name(key).rpartition(".")
         tables.setdefault(table, []).append(f"{name} = {shown(advice.settings[key])}")
     if tables:
         yield "Or, in these tables of the file:"

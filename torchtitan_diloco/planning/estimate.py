@@ -156,7 +156,7 @@ def estimate(scenario: Scenario) -> Estimate:
         hub_memory=hub_memory,
         hub_disk=resources.hub_disk(config, parameters),
         warnings=[
-            *_shortages(scenario, timing),
+            *shortages(scenario, timing),
             *_slow_rejoin(islands),
             *_caveats(scenario),
             *length.clock_warnings(scenario),
@@ -199,7 +199,8 @@ def fits_gpu(island: Island, parameters: int) -> bool | None:
     return True if limit and is_modelled else None
 
 
-def _shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
+def shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
+    """Name the memory, disk space, bandwidth and merge capacity that the run lacks."""
     for number, island in enumerate(scenario.islands):
         site, name = island.job.site, island.job.profile.name
         if island.is_fabric_bound:

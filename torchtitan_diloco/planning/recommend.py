@@ -14,7 +14,7 @@ from torchtitan_diloco.planning.estimate import fits_gpu, fits_memory
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY
 from torchtitan_diloco.planning.length import run_steps
 from torchtitan_diloco.planning.resources import has_hub
-from torchtitan_diloco.planning.saving import BLOCKED_SHARE, ample_interval
+from torchtitan_diloco.planning.saving import BLOCKED_SHARE, ample_interval, longest_interval, saves
 from torchtitan_diloco.planning.scenario import Scenario
 from torchtitan_diloco.planning.throughput import throughput
 from torchtitan_diloco.planning.timing import GOOD_UTILIZATION, HUB_CPU, MERGE_RULE, WINDOW, predict
@@ -26,6 +26,9 @@ IsValid = Callable[[list[str]], bool]
 KEYS = tuple(f"semi_sync.{key}" for key in ("method", "sync_every", "fragments", "overlap", "codec.wire"))
 METHOD, SYNC_EVERY, FRAGMENT_COUNT, OVERLAP, WIRE = KEYS
 APPLY = "semi_sync.apply"
+ASYNC_MODE = "checkpoint.async_mode"
+SAVE_INTERVAL = "checkpoint.interval"
+MAX_STALENESS = 32
 INTERVALS = (20, 30, 40, 50, 100, 200, 500)
 CODECS = ("bf16", "int8", "int4")
 FRAGMENTS = (4, 10, 20, 50)
@@ -109,12 +112,12 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
     if any(island.is_implausible for island in scenario.islands):
         note = "No other sync settings were tried, because the step time is unlikely; give --calibrate or --step-s."
         return _recommendation(scenario, {}, [note])
-    fewer_saves = _fewer_saves(scenario)
+    cheaper_saves = _cheaper_saves(scenario)
     current = _rate(scenario, {})
-    least = _rate(scenario, fewer_saves | _keep_overlap(scenario, is_valid))
+    least = _rate(scenario, cheaper_saves | _keep_overlap(scenario, is_valid))
     if not least.may_replace(current):
         least = current
-    best = least if least.meets_target else _search(scenario, least, fewer_saves, is_valid)
+    best = least if least.meets_target else _search(scenario, least, cheaper_saves, is_valid)
     slow_rule = (
         0 <= current.score <= best.score < GOOD_UTILIZATION
         and predict(scenario.changed(best.changes)).bottleneck == MERGE_RULE
@@ -186,7 +189,7 @@ def _search(scenario: Scenario, least: _Candidate, fixed: Settings, is_valid: Is
 def _rate(scenario: Scenario, changes: Settings) -> _Candidate:
     changed = scenario.changed(changes)
     timing = predict(changed)
-    fits = all(fits_memory(island, changed.parameters) for island in changed.islands)
+    fits = _fits(changed)
     merged_share = throughput(changed, timing).merged_share
     score = merged_share * timing.interval_s / max(timing.sync_period_s, timing.needed_period_s)
     delay_share = round(timing.delay_share or 0.0, 6)
@@ -234,12 +237,50 @@ def _rebase(scenario: Scenario, method: str) -> Settings:
     return changes
 
 
-def _fewer_saves(scenario: Scenario) -> Settings:
-    """Return a longer ``checkpoint.interval`` if saving helps to miss the target. It does not change the model."""
-    timing = predict(scenario)
-    if timing.utilization >= GOOD_UTILIZATION or timing.saving_loss <= BLOCKED_SHARE:
+def _cheaper_saves(scenario: Scenario) -> Settings:
+    """Return asynchronous saves if saving helps to miss the target, and a longer interval only if that is not enough."""
+    if not _is_slowed_by_saves(scenario):
         return {}
-    return {"checkpoint.interval": ample_interval(scenario)}
+    changes: Settings = {}
+    if any(island.config.checkpoint.async_mode == "disabled" for island in scenario.islands):
+        asynchronous = scenario.changed({ASYNC_MODE: "async"})
+        if _fits(asynchronous) or not _fits(scenario):
+            changes[ASYNC_MODE] = "async"
+            scenario = asynchronous
+    interval = min(ample_interval(scenario), longest_interval(scenario))
+    if _is_slowed_by_saves(scenario) and interval > scenario.config.checkpoint.interval:
+        changes[SAVE_INTERVAL] = interval
+    return changes
+
+
+def _is_slowed_by_saves(scenario: Scenario) -> bool:
+    """Return whether saves cost a run that misses the target more than their share, now or once its syncs are faster."""
+    if predict(scenario).utilization >= GOOD_UTILIZATION:
+        return False
+    for island in scenario.islands:
+        each = saves(scenario, island)
+        if each.blocked_s > BLOCKED_SHARE * island.compute_s or each.write_s > island.compute_s:
+            return True
+    return predict(scenario).saving_loss > BLOCKED_SHARE
+
+
+def _fits(scenario: Scenario) -> bool:
+    return all(fits_memory(island, scenario.parameters) for island in scenario.islands)
+
+
+def _safeguards(scenario: Scenario) -> Settings:
+    """Return the settings without which a change to "decoupled" would make the run less safe."""
+    config = scenario.config
+    changes: Settings = {"semi_sync.decoupled.max_staleness": MAX_STALENESS}
+    if all(island.config.data.sources for island in scenario.islands):
+        changes["data.assignment"] = "elastic"  # a fast island would repeat its shards
+    if not config.transport.traits.uses_hub:
+        changes["transport.kind"] = "hub"
+        if config.lighthouse.heartbeat_timeout_s > config.syncer.heartbeat_timeout_s:
+            changes["syncer.heartbeat_timeout_s"] = config.lighthouse.heartbeat_timeout_s
+        if config.lighthouse.first_island is not None:
+            changes["semi_sync.found"] = "any"
+    return changes
 
 
 def _enough_hub_cores(scenario: Scenario) -> int | None:
@@ -255,6 +296,10 @@ def _requirements(scenario: Scenario, changes: Settings) -> Iterator[str]:
             "These settings need a hub. `run` starts one; across sites, set one up on a host that all islands reach "
             "(docs/guides/hub.md), and plan again with its --hub-wan and --merge-threads."
         )
+    if "semi_sync.found" in changes:
+        yield "Remove lighthouse.first_island if the file sets it. With a hub, any site can start the run."
+    if SAVE_INTERVAL in changes:
+        yield "The disk is too slow for the current checkpoint.interval. Check --save-rate before you save less often."
     if changes.get(APPLY) == "overwrite":
         yield f'You can remove {APPLY} instead. "decoupled" has its own key, and keeps the steps of an exchange.'
     for key in changes:
@@ -270,6 +315,8 @@ def _shortfalls(chosen: Scenario, best: _Candidate) -> Iterator[str]:
         yield f"No candidate merges {GOOD_UTILIZATION:.0%} of the possible tokens without skipping syncs."
     elif not best.meets_target:
         yield f"No candidate is as fast with a delay of at most {best.delay_limit:.0%} of the sync interval."
+    if predict(chosen).saving_loss > 1 - GOOD_UTILIZATION:
+        yield "Checkpoints need a faster disk (--save-rate), because saving less often would risk hours of work."
     if best.score < GOOD_UTILIZATION:
         yield from _own_intervals(chosen)
 
@@ -351,8 +398,8 @@ def _methods(scenario: Scenario, is_valid: IsValid) -> Iterator[Settings]:
     config = scenario.config
     for method in dict.fromkeys((config.semi_sync.method, "diloco", "decoupled")):
         base: Settings = {METHOD: method}
-        if method_traits(method).hub_clock and not config.transport.traits.uses_hub:
-            base["transport.kind"] = "hub"
+        if method_traits(method).hub_clock and not config.semi_sync.traits.hub_clock:
+            base |= _safeguards(scenario)
         if is_valid(_flags(scenario, rebasing := base | _rebase(scenario, method))):
             base = rebasing
         elif not is_valid(_flags(scenario, base)):

@@ -10,6 +10,8 @@ HEADROOM = 2
 """A recommended interval lasts this many saves, since shared file systems are often slower than usual."""
 BLOCKED_SHARE = 0.01
 """A recommended interval loses at most this share of the time to the saves that block training."""
+LONGEST_PERIOD_S = 3600
+"""A recommended interval lasts at most this long, because a crash can lose all work since the last checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,14 @@ def saves(scenario: Scenario, island: Island) -> Saves:
         return Saves(nbytes, count, write_s, write_s)
     shard = resources.shard_size(config, scenario.parameters, island.job.nodes * island.job.ranks)
     return Saves(nbytes, count, write_s, count * resources.inner_state(config, shard) / COPY_RATE)
+
+
+def longest_interval(scenario: Scenario) -> int:
+    """Return the largest ``checkpoint.interval`` at which every island saves within ``LONGEST_PERIOD_S``."""
+    sync = scenario.config.semi_sync
+    leading = min if sync.follows_fastest else max
+    steps = int(LONGEST_PERIOD_S / leading(island.pace.step_s for island in scenario.islands))
+    return steps // sync.sync_every * sync.sync_every or steps
 
 
 def ample_interval(scenario: Scenario) -> int:

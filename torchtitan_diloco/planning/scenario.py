@@ -133,10 +133,10 @@ def build_scenario(
     count, sites = config.semi_sync.num_islands, {table.id: table.site for table in config.islands}
     profiles = {name: load_site(name, near) for name in {site, *filter(None, sites.values())}}
     jobs = [Job.of_island(_as_deployed(config, i), profiles[sites.get(i) or site]) for i in range(count)]
-    given = _per_island(step_s, count, "--step-s") if step_s else None
+    given = per_island(step_s, count, "--step-s") if step_s else None
     parameters = parameters_and_flops(config)[0]
     islands = []
-    for i, (job, link) in enumerate(zip(jobs, _per_island(links, count, "--wan"), strict=True)):
+    for i, (job, link) in enumerate(zip(jobs, per_island(links, count, "--wan"), strict=True)):
         twins = (j for j in (i, *range(count)) if _hardware(jobs[j]) == _hardware(job))
         twin = next((j for j in twins if j in (measured or ())), None)
         fabric_s = _fabric_s(job, parameters)
@@ -165,6 +165,15 @@ def has_stated_size(job: Job) -> bool:
     table = next((table for table in job.config.islands if table.id == job.config.island.id), None)
     size = table or job.config.slurm
     return bool((table and table.site) or size.ranks or job.nodes > 1)
+
+
+def is_fabric_bound(job: Job, parameters: int) -> bool:
+    """Return whether FSDP's traffic would set a job's step time; False if the speed of its GPUs is not known."""
+    try:
+        _, source = _estimated_pace(job, DEFAULT_MFU, _fabric_s(job, parameters))
+    except UserError:
+        return False
+    return source.startswith("FSDP")
 
 
 def _fabric_s(job: Job, parameters: int) -> float:
@@ -233,7 +242,8 @@ def _hardware(job: Job) -> tuple[str, int, int, int]:
     return job.profile.name, job.nodes, job.ranks, tokens_per_step(job)
 
 
-def _per_island(values: Sequence[T], count: int, option: str) -> Sequence[T]:
+def per_island(values: Sequence[T], count: int, option: str) -> Sequence[T]:
+    """Return a value for each island. Raises UserError unless ``option`` gave one for all, or one for each."""
     if len(values) not in (1, count):
         raise UserError(
             f"{option}: got {len(values)} values for {count} islands; give one for all, or one for each"

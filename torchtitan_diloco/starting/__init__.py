@@ -4,23 +4,13 @@ Each step reads and changes a `Draft`. To write more of a file, add a field to `
 """
 
 import shlex
-from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.starting.draft import Draft
+from torchtitan_diloco.starting.inputs import OF_CLUSTERS, Inputs
 
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Inputs:
-    """What the user brings. The options of `init` describe the fields."""
-
-    text: str | None = None
-    text_key: str = "text"
-    format: InputFormat | None = None
-    tokenizer: str | None = None
-    model: str | None = None
+CLUSTER_RECIPE = "llama3_150m"
 
 
 def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
@@ -28,11 +18,23 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
     if not str(output).isprintable():  # The path goes into a TOML comment.
         raise UserError(f"--output: {str(output)!r} contains an unprintable character; choose another name")
     draft = Draft(recipe.replace(f"train_configs/{name}.toml", shlex.quote(str(output))), output)
+    if inputs.sites:
+        if name != CLUSTER_RECIPE:
+            raise UserError(
+                f'--sites: cannot adapt the recipe "{name}"; leave out the recipe, and give --model'
+            )
+        from torchtitan_diloco.starting import cluster  # slow: imports Arrow
+
+        return cluster.build(draft, inputs)
+    for option in OF_CLUSTERS:
+        if getattr(inputs, option):
+            raise UserError(f"--{option.replace('_', '-')}: describes a run on clusters; give --sites too")
     if inputs == Inputs():
         return draft
     if inputs.text is None:
         raise UserError(
-            "--text: is needed with --text-key, --format, --tokenizer and --model; give your text, or bundled:kjv"
+            "--text: is needed with --text-key, --format, --tokenizer and --model; give your text, or bundled:kjv, "
+            "or --sites for a run on clusters"
         )
     if "prepare_from" not in draft.get("data.sources", [{}])[0]:
         raise UserError(

@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ class Draft:
 
     Attributes:
         output: The TOML file to write.
-        command: The command that runs it.
+        command: The shell lines that run it.
         files: The contents of other files that it needs, such as a new tokenizer's.
         remarks: Lines that tell the user what was found and chosen.
     """
@@ -56,15 +57,24 @@ class Draft:
         self._comments = {at: text for at, text in self._comments.items() if at[: len(path)] != path}
         self._comments[path] = comment
 
+    def put_for_island(self, island: int, key: str, value: Any) -> None:
+        """Set a key of the form SECTION.NAME in one [[islands]] table."""
+        section, name = key.split(".")
+        self.get("islands")[island].setdefault(section, {})[name] = value
+
     def toml(self) -> str:
         if self._document == tomllib.loads(self._recipe):
             return self._recipe
-        text = tomli_w.dumps(self._document)
+        shared = {name: value for name, value in self._document.items() if name != "islands"}
+        text = tomli_w.dumps(shared)
+        for table in self.get("islands", []):
+            text += "\n[[islands]]\n" + "".join(_dotted_lines(table))
         lines = text.split("\n")
         for path, number in key_lines(text).items():
             if comment := self._comments.get(path):
                 lines[number - 1] += f" # {comment}"
-        return "\n".join([f"# {self.command}", "", *lines])
+        header = [f"# {line.removeprefix('# ')}" for line in self.command.split("\n")]
+        return "\n".join([*header, "", *lines])
 
     def write(self, remedy: str = _OTHER_OUTPUT) -> None:
         """Create the files that do not exist with these contents yet.
@@ -86,6 +96,15 @@ class Draft:
                 except OSError as error:
                     raise UserError(f"cannot write {path}: {error.strerror}; {remedy}") from None
             undo.pop_all()
+
+
+def _dotted_lines(table: dict[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield an island's settings with dotted keys, so that they stay together under one header."""
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from _dotted_lines(value, f"{prefix}{name}.")
+        else:
+            yield prefix + tomli_w.dumps({name: value})
 
 
 def already_exists(path: Path, remedy: str = _OTHER_OUTPUT) -> UserError:

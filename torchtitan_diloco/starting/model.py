@@ -3,6 +3,7 @@
 import os
 import re
 from pathlib import Path
+from typing import Any
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.parsing.expansion import as_written
@@ -16,34 +17,49 @@ LR_TIMES_WIDTH = 0.03
 
 def use_pretrained(draft: Draft, given: str) -> str:
     """Set the shape, the weights and the learning rate, and return the model's folder. Raises UserError."""
+    shape = shape_settings(given)
     folder = os.path.expanduser(given)
-    is_remote = not os.path.isdir(folder)
-    if is_remote:
+    if not os.path.isdir(folder):  # only now, since the weights are large
+        folder = download(given, [hf_config.FILE, *ASSETS, "model*.safetensors*"], "--model")
+    require_weights(folder, given)
+    draft.put("model", {})
+    draft.put("model.hf_config", as_written(folder), "the shape")
+    draft.put("checkpoint.enable", True)
+    draft.put("checkpoint.keep_latest_k", 2)
+    load_weights(draft, folder, shape["model.dim"])
+    draft.put("training.seq_len", min(draft.get("training.seq_len"), shape["model.max_seq_len"]))
+    draft.remarks.append(
+        f"Model: {given} with all {shape['model.n_layers']} layers, at a learning rate of {draft.get('optimizer.lr'):g}."
+    )
+    return folder
+
+
+def shape_settings(given: str) -> dict[str, Any]:
+    """Return the [model] settings of a folder or a Hub name, without fetching the weights. Raises UserError."""
+    folder = os.path.expanduser(given)
+    if not os.path.isdir(folder):
         if not re.fullmatch(HUB_NAME, given):
             raise UserError(
                 f"--model: there is no folder {given!r}; give a model's folder, or its Hub name as OWNER/NAME"
             )
         folder = download(given, [hf_config.FILE], "--model")
     try:
-        shape = hf_config.model_settings(Path(folder))
+        return hf_config.model_settings(Path(folder))
     except UserError as error:
         raise UserError(f"--model: {error}") from error
-    if is_remote:  # only now, since the weights are large
-        folder = download(given, [hf_config.FILE, *ASSETS, "model*.safetensors*"], "--model")
+
+
+def require_weights(folder: str, given: str) -> None:
     if not any(Path(folder).glob("*.safetensors")):
         raise UserError(
             f"--model: {given} has no safetensors weights; save it again with transformers' save_pretrained"
         )
-    lr = float(f"{LR_TIMES_WIDTH / shape['model.dim']:.0e}")
-    draft.put("model", {})
-    draft.put("model.hf_config", as_written(folder), "the shape")
-    draft.put("checkpoint.enable", True)
-    draft.put("checkpoint.keep_latest_k", 2)
+
+
+def load_weights(draft: Draft, folder: str, width: int) -> None:
+    """Start from the weights in a folder, at a learning rate that suits their hidden size."""
     draft.put("checkpoint.initial_load_path", as_written(folder), "the weights")
     draft.put("checkpoint.initial_load_in_hf", True)
-    draft.put("optimizer.lr", lr, "low, to keep what the model has learned")
-    draft.put("training.seq_len", min(draft.get("training.seq_len"), shape["model.max_seq_len"]))
-    draft.remarks.append(
-        f"Model: {given} with all {shape['model.n_layers']} layers, at a learning rate of {lr:g}."
+    draft.put(
+        "optimizer.lr", float(f"{LR_TIMES_WIDTH / width:.0e}"), "low, to keep what the model has learned"
     )
-    return folder

@@ -46,7 +46,7 @@ def read_sample(draft: Draft, text: str, text_key: str, form: InputFormat | None
             raise UserError(
                 f"--text: {written} would become part of the text in {text}; work outside that folder"
             )
-    form = form or _format_of(text, text_key)
+    form = form or format_of(text, text_key)
     if form in ("file", "text", "lines") and text_key != "text":
         raise UserError(
             f"--text-key: {text} is plain text without columns; leave the option out, or give --format"
@@ -90,7 +90,7 @@ def add_source(draft: Draft, sample: TextSample, tokenizer: Path) -> None:
     draft.put("data.sources", [table])
 
 
-def _format_of(text: str, text_key: str) -> InputFormat:
+def format_of(text: str, text_key: str) -> InputFormat:
     """Tell plain text from records by the largest file, since a folder of code may also hold some JSON."""
     files = [file for _, file in named_files([text], "--text", whole=True)]
     for file in files:

@@ -31,7 +31,7 @@ POOR_BYTES_PER_TOKEN = 1.5
 def chosen(draft: Draft, sample: TextSample, given: str | None, weights: str | None) -> Iterator[Path]:
     """Select the ``given`` tokenizer, that beside the ``weights``, or a new one. Yield a folder with its files."""
     if name := given or weights:
-        yield _use_existing(draft, os.path.expanduser(name), weights)
+        yield use_existing(draft, os.path.expanduser(name), weights)
         return
     files = {
         "tokenizer.json": _train(sample).to_str(),
@@ -66,7 +66,8 @@ def count_tokens(draft: Draft, sample: TextSample, folder: Path) -> int:
     return tokens
 
 
-def _use_existing(draft: Draft, name: str, weights: str | None) -> Path:
+def use_existing(draft: Draft, name: str, weights: str | None) -> Path:
+    """Set the tokenizer with this path or Hub name, and return its folder. Raises UserError."""
     located = locate_tokenizer(name, "--tokenizer")
     folder = resolve(located)
     if not (folder / "tokenizer.json").is_file():

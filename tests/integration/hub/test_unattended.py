@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 import time
-import tomllib
 
 import pytest
 import tomli_w
@@ -13,6 +12,7 @@ import tomli_w
 from harness import real_run
 from harness.hub_islands import RUN
 from harness.real_run import REPO, HandStarted
+from harness.settings import recipe_tables
 from harness.spool_mirror import Mirror
 from tests.helpers.certificates import HOST, make_certificates
 from tests.helpers.event_schema import problems
@@ -34,7 +34,7 @@ FREEZE_S = 25.0  # beyond the timeouts of a request and of the TLS handshake tha
 
 
 def small_recipe(corpus):
-    recipe = tomllib.loads((REPO / "train_configs/14b_decoupled.toml").read_text())
+    recipe = recipe_tables(REPO / "train_configs/14b_decoupled.toml")
     recipe["model"] |= {
         "n_layers": 1, "dim": 32, "n_heads": 2, "n_kv_heads": 1, "head_dim": 16, "ffn_dim": 64, "vocab_size": 2048,
         "hf_assets_path": "bundled:bpe2048",

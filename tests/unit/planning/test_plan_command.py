@@ -148,7 +148,8 @@ def test_saving_takes_time_and_a_longer_interval_is_recommended(plan, method, mo
     )
     assert slow["wall_s"] == pytest.approx(200 / 20 * period_s, rel=0.02)
     flags = slow["recommendation"]["flags"]
-    assert flags[::2] == ["--checkpoint.interval"] and plan(options, *flags)["utilization"] > 0.97
+    assert flags[::2] == ["--checkpoint.async_mode"] * (mode == "disabled") + ["--checkpoint.interval"]
+    assert plan(options, *flags)["utilization"] > 0.97
 
 
 def test_overlap_cannot_exceed_the_links_capacity(plan):

@@ -172,3 +172,29 @@ def test_the_recommendation_is_never_slower(planned, options, more):
 def test_nothing_is_recommended_from_an_unlikely_estimate_of_the_step(planned):
     advice = planned(f"{TINY} --wan 2Gbit,25ms", "")["recommendation"]
     assert advice["flags"] == [] and "--step-s" in advice["notes"][0]
+
+
+SAVING = f"{FAST} --checkpoint.enable true --checkpoint.interval 200"
+
+
+def test_blocking_saves_become_asynchronous_and_stay_as_frequent(planned):
+    advice = planned(SAVING, "")["recommendation"]
+    assert advice["settings"]["checkpoint.async_mode"] == "async" and advice["utilization"] > 0.95
+    assert "checkpoint.interval" not in advice["settings"]
+
+
+def test_even_a_slow_disk_is_told_to_save_every_hour(planned):
+    advice = planned(f"{SAVING} --save-rate 2MB/s", "")["recommendation"]
+    assert advice["settings"]["checkpoint.interval"] == 3600
+    assert any("faster disk" in note for note in advice["notes"])
+
+
+def test_decoupled_comes_with_elastic_data_and_keeps_the_runs_tolerance(planned):
+    more = '[[data.sources]]\npath = "corpus"\n[lighthouse]\nfirst_island = 0\nheartbeat_timeout_s = 45'
+    expected = {
+        "semi_sync.method": "decoupled",
+        "data.assignment": "elastic",
+        "semi_sync.found": "any",
+        "syncer.heartbeat_timeout_s": 45,
+    }
+    assert planned(UNEQUAL, more)["recommendation"]["settings"].items() >= expected.items()

@@ -12,6 +12,9 @@ from typing import Literal, NewType
 class JobConfig:
     """[job]"""
 
+    edition: int = 1
+    """The set of defaults. Use 2 in a new run (docs/reference/config.md#edition-2); 1 = each key's own default. Not in
+    TorchTitan 0.2.2."""
     base: str = ""
     """TorchTitan config function to start from, for instance "llama3.llama3_8b", or "my_module:my_function" for your own. It
     supplies the settings that the file leaves out; "" = none. Not in TorchTitan 0.2.2."""

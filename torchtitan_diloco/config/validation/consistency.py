@@ -82,6 +82,7 @@ LOCKSTEP: dict[str, str] = {
 _NOT_BY_ISLAND: dict[str, str] = {
     "job.base": _PARAMETERS,
     "model.hf_config": _PARAMETERS,
+    "job.edition": _OF_THE_RUN,
     "job.name": _OF_THE_RUN,
     "job.description": _OF_THE_RUN,
     "island.exchange_frozen": _PARAMETERS,

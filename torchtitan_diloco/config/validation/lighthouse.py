@@ -8,6 +8,11 @@ from torchtitan_diloco.config.timeouts import HUB_ONLY, commits_among_peers
 from torchtitan_diloco.errors import Finding
 
 
+def is_queued(config: RunConfig) -> bool:
+    """Return whether the settings describe Slurm jobs."""
+    return bool(config.slurm.nodes or config.slurm.time or any(each.site for each in config.islands))
+
+
 def membership_notes(config: RunConfig) -> Iterator[Finding]:
     sync = config.semi_sync
     hub_keeps_history = config.transport.traits.uses_hub and sync.traits.shared_anchor
@@ -55,7 +60,6 @@ def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
         )
     if sync.num_islands == 1:
         return
-    is_queued = config.slurm.nodes or config.slurm.time or any(each.site for each in config.islands)
     if first is not None and sync.found != "wait_all":
         yield Finding(
             "semi_sync.found: has no effect with lighthouse.first_island, except under `run`", "remove it"
@@ -68,7 +72,7 @@ def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
                 "set lighthouse.first_island instead",
             )
         )
-    elif first is None and is_queued:
+    elif first is None and is_queued(config):
         yield (
             Finding(
                 "lighthouse.first_island is not set, so a new run starts only if several sites leave their queues within "
@@ -77,7 +81,7 @@ def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
                 severity="note",
             )
         )
-    if is_queued and not config.island.unmerged_timeout_s:
+    if is_queued(config) and not config.island.unmerged_timeout_s:
         yield (
             Finding(
                 "island.unmerged_timeout_s is not set, so an island that hangs while it saves holds up the others until "

@@ -128,6 +128,7 @@ URLS = Range(
 MOST_WORKERS = 64
 
 RANGES: dict[str, Range] = {
+    "job.edition": Range(lambda v: v in (1, 2), "1 or 2"),
     "job.dump_folder": NOT_EMPTY,
     "job.name": FOLDER_NAME,
     "job.callbacks": Range(

@@ -60,7 +60,7 @@ def retired_sources(config: RunConfig) -> Identities:
     """Return the sources of weight 0 whose files are not needed, because a checkpoint here identifies them."""
     paths = {source.path for source in config.data.sources if not source.weight}
     found: dict[str, Any] = {}
-    for settings in (*_saved(config), *_origins(config)) if paths else ():
+    for settings in (*saved_settings(config), *_origins(config)) if paths else ():
         if CORPORA in settings and settings["training"]["seq_len"] == config.training.seq_len:
             found = {path: one for path, one in settings[CORPORA].items() if path in paths} | found
     return found
@@ -76,7 +76,7 @@ def added_sources(config: RunConfig, now: Identities) -> list[str]:
 
 def is_new(config: RunConfig) -> bool:
     """Return whether nothing here shows that the run has begun."""
-    return ledger_placement(_island_folders(config)) is None and next(_saved(config), None) is None
+    return ledger_placement(_island_folders(config)) is None and next(saved_settings(config), None) is None
 
 
 def held_out_placement(config: RunConfig) -> Placement:
@@ -85,7 +85,7 @@ def held_out_placement(config: RunConfig) -> Placement:
         return config.data.held_out_from
     if not config.data.held_out:
         return "blocks"
-    for settings in _saved(config):
+    for settings in saved_settings(config):
         return recorded_placement(settings)
     if placement := ledger_placement(_island_folders(config)):  # the checkpoints may be purged
         return placement
@@ -110,7 +110,7 @@ def recorded_placement(settings: Settings) -> Placement:
     return "blocks" if settings.get("data", {}).get("held_out_from") == "blocks" else "end"
 
 
-def _saved(config: RunConfig) -> Iterator[Settings]:
+def saved_settings(config: RunConfig) -> Iterator[Settings]:
     """Yield the settings in the newest checkpoint of this island, and then of the others in its run folder."""
     names = (folder.name.removeprefix("island-") for folder in _island_folders(config))
     for number in dict.fromkeys([config.island.id, *(int(name) for name in names if name.isdecimal())]):

@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 import tomli_w
 
+from torchtitan_diloco.config.edition import bind_for
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.errors import UserError
@@ -25,7 +26,6 @@ from torchtitan_diloco.hub.setup.folder import (
     new_token,
 )
 from torchtitan_diloco.hub.storage.ownership import folder_of, owner_of
-from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.auth_tokens import OPERATOR, READER
 from torchtitan_diloco.net.reachability import needs_hub
 
@@ -153,13 +153,8 @@ def _require_settings(run: Resolved) -> None:
     missing = {} if hub.tokens else {"tokens": TOKENS}
     if not hub.cert and any(place.scheme == "https" for place in places):
         missing |= {"cert": CERT, "key": hub.key or KEY}
-    if places and "syncer.bind" not in run.written:
-        port = places[0].port or (443 if places[0].scheme == "https" else 80)
-        hosts = [place.hostname or "" for place in places]
-        if not all(map(is_loopback, hosts)):
-            missing["bind"] = f"{'[::]' if any(':' in host for host in hosts) else '0.0.0.0'}:{port}"
-        elif not hub.bind.endswith(f":{port}"):
-            missing["bind"] = f"127.0.0.1:{port}"
+    if urls and "syncer.bind" not in run.written and hub.bind != bind_for(urls):
+        missing["bind"] = bind_for(urls)
     if missing:
         lines = ", ".join(tomli_w.dumps(missing).splitlines())
         raise UserError(f"{run.path} lacks settings of the hub; under [hub], add {lines}")

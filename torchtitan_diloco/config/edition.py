@@ -1,0 +1,220 @@
+"""The defaults that ``job.edition = 2`` selects.
+
+A key's own default never changes, so that old files keep their meaning. Better defaults go in an edition. Once an edition
+is released, its values and conditions are frozen too.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from torchtitan_diloco.config.schema.fields import put
+from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
+from torchtitan_diloco.config.timeouts import commits_among_peers
+from torchtitan_diloco.config.validation.merging import allows_adaptive
+from torchtitan_diloco.listening import is_loopback
+
+KEY = "job.edition"
+LATEST = 2
+ORIGIN = "edition 2"
+"""The origin of the edition's values in `Resolved.origins`."""
+BOS: Final = "tokenizer"
+"""The default of ``bos`` in each [[data.sources]] table that has ``prepare_from``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Derived:
+    """A value that follows from other settings. If the islands differ, the largest applies."""
+
+    wording: str
+    of: Callable[[RunConfig], Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Defaults:
+    """Values by dotted key, for the runs in which every island meets a condition. ``wording`` names those runs."""
+
+    wording: str
+    applies: Callable[[RunConfig], object]
+    values: Mapping[str, Any]
+    unless: str = ""
+    """A key that these values would overrule. They do not apply if the user has set it."""
+
+
+def bind_for(urls: Sequence[str]) -> str:
+    """Return the ``hub.bind`` with which a hub can be reached at these addresses."""
+    places = [urlsplit(url) for url in urls]
+    port = places[0].port or (443 if places[0].scheme == "https" else 80)
+    hosts = [place.hostname or "" for place in places]
+    if all(map(is_loopback, hosts)):
+        return f"127.0.0.1:{port}"
+    return f"[::]:{port}" if any(":" in host for host in hosts) else f"0.0.0.0:{port}"
+
+
+def _merges(config: RunConfig) -> bool:
+    return config.semi_sync.traits.shared_anchor
+
+
+def _hub_merges(config: RunConfig) -> bool:
+    return _merges(config) and config.transport.traits.uses_hub
+
+
+def _can_keep_pace(config: RunConfig) -> bool:
+    has_transport = _hub_merges(config) or commits_among_peers(config)
+    return has_transport and config.semi_sync.apply == "rebase" and config.island.own_sync_every is None
+
+
+def _validates_held_out(config: RunConfig) -> bool:
+    validation = config.validation
+    has_other_data = validation.dataset_path or validation.dataset != ValidationConfig().dataset
+    return bool(config.data.held_out) and not has_other_data and validation.steps == -1
+
+
+def _lacks_credentials(config: RunConfig) -> bool:
+    hub = config.syncer
+    schemes = {urlsplit(url).scheme for url in config.transport.urls}
+    return (
+        config.transport.traits.uses_hub and schemes == {"https"} and not (hub.cert or hub.key or hub.tokens)
+    )
+
+
+TABLE = (
+    Defaults(
+        "All",
+        lambda c: True,
+        {
+            "activation_checkpoint.mode": "selective",
+            "comm.init_timeout_seconds": 900,
+            "comm.train_timeout_seconds": 300,
+            "checkpoint.enable": True,
+        },
+    ),
+    Defaults(
+        "With checkpoints, except a seed checkpoint",
+        lambda c: c.checkpoint.enable and not c.checkpoint.create_seed_checkpoint,
+        {
+            "checkpoint.async_mode": "async",
+            "checkpoint.keep_latest_k": Derived(
+                "2 if a hub merges, and otherwise 3", lambda c: 2 if _hub_merges(c) else 3
+            ),
+        },
+    ),
+    Defaults("With `[[data.sources]]`", lambda c: c.data.sources, {"data.held_out": 0.001}),
+    Defaults(
+        "With a held-out share, and no `dataset`, `dataset_path` or `steps` in `[validation]`",
+        _validates_held_out,
+        {
+            "validation.enable": True,
+            "validation.freq": Derived("`checkpoint.interval`", lambda c: c.checkpoint.interval),
+            "validation.sequences": 256,
+        },
+    ),
+    Defaults("Merged", _merges, {"semi_sync.codec.wire": "int4"}),
+    Defaults(
+        "Merged, with `[[data.sources]]`",
+        lambda c: _merges(c) and c.data.sources,
+        {"data.assignment": "elastic"},
+    ),
+    Defaults(
+        "Merged, with checkpoints",
+        lambda c: _merges(c) and c.checkpoint.enable,
+        {"milestones.interval": Derived("twice `checkpoint.interval`", lambda c: 2 * c.checkpoint.interval)},
+    ),
+    Defaults(
+        "Merged, over a transport that allows several gateways",
+        lambda c: _merges(c) and c.transport.traits.shards_payloads,
+        {"island.gateways": "per_node"},
+    ),
+    Defaults(
+        "`diloco` and `decoupled` with Nesterov SGD and the default merge weights, without RDA",
+        lambda c: allows_adaptive(c) and c.semi_sync.merge.method != "rda",
+        {"semi_sync.outer.adaptive": True},
+    ),
+    Defaults(
+        "With the adaptive outer step",
+        lambda c: c.semi_sync.outer.adaptive,
+        {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.3},
+    ),
+    Defaults(
+        "`diloco` and `local_sgd`",
+        lambda c: _merges(c) and not c.semi_sync.traits.hub_clock,
+        {"semi_sync.apply": "rebase"},
+    ),
+    Defaults(
+        'With `apply = "rebase"` over gloo or a hub, unless an island has its own sync interval',
+        _can_keep_pace,
+        {"semi_sync.keep_pace": True},
+    ),
+    Defaults(
+        "`decoupled`",
+        lambda c: c.semi_sync.traits.hub_clock,
+        {"semi_sync.decoupled.max_staleness": 32, "syncer.result_log_size": 4.0},
+    ),
+    Defaults(
+        "Merged over gloo",
+        commits_among_peers,
+        {
+            "transport.streams": 8,
+            "transport.exchange_timeout_s": 300.0,
+            "lighthouse.heartbeat_timeout_s": Derived(
+                "60, or half of `transport.exchange_timeout_s` if that is less",
+                lambda c: min(60.0, c.transport.exchange_timeout_s / 2),
+            ),
+            "lighthouse.patience_s": 3600.0,
+            "island.unmerged_timeout_s": 1800.0,
+        },
+    ),
+    Defaults(
+        "Merged over gloo, unless `semi_sync.found` is set",
+        commits_among_peers,
+        {"lighthouse.first_island": 0},
+        unless="semi_sync.found",
+    ),
+    Defaults(
+        "Merged by a hub",
+        _hub_merges,
+        {
+            "semi_sync.found": "any",
+            "lighthouse.patience_s": 1800.0,
+            "island.unmerged_timeout_s": 3600.0,
+            "syncer.heartbeat_timeout_s": 60.0,
+        },
+    ),
+    Defaults(
+        "Merged by a hub, unless `hub.save_every` is set",
+        _hub_merges,
+        {"syncer.save_interval_s": 3600.0},
+        unless="syncer.save_every",
+    ),
+    Defaults(
+        "With HTTPS in `transport.urls`, and no `cert`, `key` or `tokens` in `[hub]`",
+        _lacks_credentials,
+        {
+            "syncer.bind": Derived(
+                "the first URL's port, on all interfaces unless the URLs are local",
+                lambda c: bind_for(c.transport.urls),
+            ),
+            "syncer.cert": "hub.pem",
+            "syncer.key": "hub.key",
+            "syncer.tokens": "tokens.toml",
+        },
+    ),
+)
+"""Each row sees the values of the rows above it. "Merged" runs are those of diloco, local_sgd and decoupled."""
+
+KEYS = frozenset(key for row in TABLE for key in row.values)
+
+
+def fill(islands: Sequence[RunConfig], given: Sequence[Collection[str]]) -> dict[str, Any]:
+    """Set the edition's values in each island's settings, apart from its ``given`` keys, and return those values."""
+    values = {}
+    for row in TABLE:
+        if not all(map(row.applies, islands)) or any(row.unless in keys for keys in given):
+            continue
+        for key, value in row.values.items():
+            values[key] = max(map(value.of, islands)) if isinstance(value, Derived) else value
+            for config, keys in zip(islands, given, strict=True):
+                if key not in keys:
+                    put(config, key, values[key])
+    return values

@@ -1,0 +1,53 @@
+"""Check the settings that `plan` is about to recommend."""
+
+from pathlib import Path
+
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.findings.model import checked_shape
+from torchtitan_diloco.outer.optim.registry import outer_optimizer
+from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
+from torchtitan_diloco.planning.traffic import merge_rules
+from torchtitan_diloco.sites.network import broken_transport, sites_of
+
+
+class Validator:
+    """Says whether `validate` would find a new problem in the run's file after a change of its sync settings."""
+
+    def __init__(self, file: Path, overrides: list[str], config: RunConfig, near: Path | None = None) -> None:
+        """Site profiles are searched beside ``near``, or else beside the file."""
+        self._file = file
+        self._overrides = overrides
+        self._sites = sites_of(config, near or file)
+        self._known_problems = set(broken_transport(config, self._sites))
+        self._can_partition = {config.semi_sync.fragments: True}
+
+    def accepts(self, flags: list[str]) -> bool:
+        try:
+            config = load_config(self._file, [*self._overrides, *flags]).with_model().config
+        except UserError:
+            return False
+        if set(broken_transport(config, self._sites)) - self._known_problems:
+            return False
+        count = config.semi_sync.fragments
+        if count not in self._can_partition:
+            self._can_partition[count] = _can_partition(config)
+        return self._can_partition[count]
+
+
+def _can_partition(config: RunConfig) -> bool:
+    """Return whether the model has enough layers or tensors for its fragments."""
+    sync = config.semi_sync
+    shape = known_shape(config)
+    if shape and not config.model.freeze:  # building the model takes seconds
+        if sync.fragment_by != "tensor":
+            return sync.fragments <= shape.n_layers
+        if sync.fragments <= len(tensor_shapes(shape)):
+            return True
+        return merge_rules(sync) == {"mean"} and not outer_optimizer(sync.outer.name).whole_tensors
+    try:
+        checked_shape(config)
+    except UserError:
+        return False
+    return True

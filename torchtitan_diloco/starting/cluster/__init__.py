@@ -1,0 +1,60 @@
+"""Build the file of a run on Slurm clusters from a model, the sites and their links."""
+
+import shlex
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from torchtitan_diloco.config import edition
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.sites.site_folder import CHAIN, PROGRAM
+from torchtitan_diloco.starting.cluster import contents, islands, sizing
+from torchtitan_diloco.starting.cluster.planner import Planner
+from torchtitan_diloco.starting.draft import Draft
+from torchtitan_diloco.starting.inputs import Inputs
+
+
+def build(recipe: Draft, inputs: Inputs) -> Draft:
+    """Return a new draft. It has the model of the ``recipe`` unless the user gives one. Raises UserError."""
+    if not inputs.wan:
+        raise UserError("--wan is missing; give the links' rate and one-way delay, such as --wan 2Gbit,25ms")
+    for option in ("text", "text_key", "tokenizer", "model", "wan"):  # these go into TOML comments
+        value = getattr(inputs, option)
+        if value == "" or not "".join(value or "").isprintable():
+            raise UserError(
+                f"--{option.replace('_', '-')}: {value!r} is empty or has an unprintable character"
+            )
+    draft = Draft("", recipe.output)
+    draft.put(edition.KEY, edition.LATEST, "the defaults for clusters; `validate --all` lists them")
+    profiles = islands.profiles_of(inputs, draft.output)
+    with TemporaryDirectory() as folder:
+        planner = Planner(draft, inputs, Path(folder))
+        downloads = contents.choose_model(draft, recipe, inputs)
+        model = planner.config()
+        contents.add_corpus(draft, model)
+        sizing.choose_budget(draft, inputs, model)
+        islands.add_transport(draft, inputs, profiles)
+        islands.add_islands(draft, inputs, profiles, model)
+        sizing.fit_to_sites(draft, planner)
+    downloads += contents.corpus_commands(draft, inputs, model)
+    _add_next_commands(draft, inputs, downloads)
+    return draft
+
+
+def _add_next_commands(draft: Draft, inputs: Inputs, downloads: list[str]) -> None:
+    file = shlex.quote(str(draft.output))
+    name = shlex.quote(draft.output.name)
+    options = [f"--wan {shlex.quote(link)}" for link in inputs.wan]
+    options += [f"--step-s {seconds:g}" for seconds in inputs.step_s]
+    if draft.get("transport.kind") == "hub":
+        start = ["# On the hub's host. This prints how to start the hub:", f"{PROGRAM} hub init {file}"]
+        place = "in a copy of the folder that `hub init` has made for it"
+        submit = ["bash commands.txt"]
+    else:
+        start = ["# On the Lighthouse's host:", f"{PROGRAM} lighthouse {file} --restart"]
+        place = "in a folder with a copy of the file"
+        submit = [
+            f"{PROGRAM} slurm submit {name} --island {island} --chain {CHAIN}    # only at that island's site"
+            for island in range(len(inputs.sites))
+        ]
+    plan = f"{PROGRAM} plan {file} {' '.join(options)}"
+    draft.command = "\n".join([plan, *start, f"# At each site, {place}:", *downloads, *submit])
