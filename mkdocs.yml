@@ -44,6 +44,7 @@ nav:
   - Start:
       - Install and quickstart: repository/README.md
       - Tutorial: guides/tutorial.md
+      - A first run on two clusters: guides/first-cluster-run.md
       - Concepts: guides/concepts.md
   - Guides to training:
       - Running: guides/running.md

@@ -12,6 +12,7 @@ README = blocks("../README.md")
 # checkpointing, the CUDA graph switch, a checkpoint every 500 steps, and a last checkpoint of the model alone.
 FILE = """
 [job]
+edition = 2
 base = "llama3.llama3_8b"
 
 [model]
@@ -28,14 +29,11 @@ dataset_path = "c4"
 seq_len = 32
 steps = {steps}
 
-[checkpoint]
-enable = true
-
 """
 
 
 def write_site(folder, port, steps):
-    """Write the run's file and the dataset. The longer heartbeat timeout is for a busy machine."""
+    """Write the run's file and the dataset. The shorter heartbeat timeout saves time."""
     (folder / "c4").mkdir(parents=True)
     for number in range(4):
         rows = (

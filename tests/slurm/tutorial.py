@@ -48,7 +48,6 @@ SMALLER = {
     "pace_step_seconds = 1.0": "pace_step_seconds = 0.25",
     "sync_every = 60": "sync_every = 20",
     'remote = "': 'every_s = 0.5\nremote = "',
-    "[hub]": "[hub]\nheartbeat_timeout_s = 30.0",  # three trainers may share one core
 }
 
 
@@ -58,7 +57,7 @@ def blocks(step: int, language: str = "bash") -> list[str]:
         (REPO / "docs" / "guides" / "tutorial.md").read_text().split(f"\n## {step}. ")[1].split("\n## ")[0]
     )
     found = re.findall(rf"^```{language}\n(.*?)^```$", section, flags=re.MULTILINE | re.DOTALL)
-    return [re.sub(r"(hub\.example\.org|0\.0\.0\.0):29520", rf"\1:{HUB_PORT}", block) for block in found]
+    return [re.sub(r"(hub\.example\.org):29520", rf"\1:{HUB_PORT}", block) for block in found]
 
 
 class Shell:

@@ -149,7 +149,12 @@ TABLE = (
     Defaults(
         "`decoupled`",
         lambda c: c.semi_sync.traits.hub_clock,
-        {"semi_sync.decoupled.max_staleness": 32, "syncer.result_log_size": 4.0},
+        {"syncer.result_log_size": 4.0},
+    ),
+    Defaults(
+        "`decoupled` with the adaptive outer step",
+        lambda c: c.semi_sync.traits.hub_clock and c.semi_sync.outer.adaptive,
+        {"semi_sync.decoupled.max_staleness": 32},
     ),
     Defaults(
         "Merged over gloo",

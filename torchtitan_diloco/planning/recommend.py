@@ -271,7 +271,9 @@ def _fits(scenario: Scenario) -> bool:
 def _safeguards(scenario: Scenario) -> Settings:
     """Return the settings without which a change to "decoupled" would make the run less safe."""
     config = scenario.config
-    changes: Settings = {"semi_sync.decoupled.max_staleness": MAX_STALENESS}
+    changes: Settings = {}
+    if config.semi_sync.outer.adaptive:  # a fixed outer step could apply a stale delta in full
+        changes["semi_sync.decoupled.max_staleness"] = MAX_STALENESS
     if all(island.config.data.sources for island in scenario.islands):
         changes["data.assignment"] = "elastic"  # a fast island would repeat its shards
     if not config.transport.traits.uses_hub:

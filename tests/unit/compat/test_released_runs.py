@@ -1,18 +1,24 @@
 """Files stored by each release, and plug-ins written for it, give the values that they gave with that release."""
 
+import json
+import re
 import subprocess
 import sys
 import time
+import tomllib
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+import tomli_w
 
+from harness.settings import with_settings
 from tests.helpers.timeouts import HANG_S
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
+from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.local.earlier import Plan, decide, require_same_data
 from torchtitan_diloco.cli.local.folder import RunFolder
 from torchtitan_diloco.cli.local.launch import prepare_data
@@ -100,6 +106,27 @@ def test_the_launcher_continues_a_stored_run(values: Any) -> None:
         folder.close()
     assert decision.plan is Plan.CONTINUE and decision.earlier.run_id == values["run_json"]["run_id"]
     require_same_data(decision.earlier, prepare_data(config, {0: 1}))
+
+
+@pytest.mark.ci
+def test_an_added_edition_is_refused_until_the_listed_keys_are_kept(
+    values: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = Path("tiny.toml")
+    tables = with_settings(tomllib.loads(file.read_text()), {"job.edition": 2})
+    file.write_text(tomli_w.dumps(tables))
+    listed = []
+    for command in ("validate", "run", "slurm submit"):
+        options = ["--site", "cloud", "--slurm.ranks", "1", "--dry-run"] * ("slurm" in command)
+        assert dispatch([*command.split(), "tiny.toml", *options, "--training.steps", "12"]) == 2
+        listed.append(dict(re.findall(r"  (\S+) = (.*)", capsys.readouterr().err)))
+    assert listed[0] == listed[1] == listed[2] and listed[0]["semi_sync.outer.adaptive"] == "false"
+    kept = {key: json.loads(text) for key, text in listed[0].items()}
+    file.write_text(tomli_w.dumps(with_settings(tables, kept)))
+    assert dispatch(["validate", "tiny.toml"]) == 0
+    result = scenario.resume()
+    assert_contains(plain(result), values["resume"], TRAINING_TOLERANCE)
+    assert_contains(plain(result["losses"]), values["resume"]["losses"], 1e-4)
 
 
 def test_a_stored_run_resumes_with_the_same_losses_and_parameters(values: Any) -> None:
