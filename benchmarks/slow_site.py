@@ -1,6 +1,6 @@
-"""Does a second site of a third of the speed help a Lighthouse run that has the README's settings?
+"""Does a second site of a third of the speed help a Lighthouse run that keeps pace?
 
-Real trainers and a real Lighthouse run on loopback. The file is the README's snippet below a Llama of one layer. Sleeps
+Real trainers and a real Lighthouse run on loopback. The model is a Llama of one layer. Sleeps
 stretch the steps to the sites' speeds. Tokens per second are those that were merged between the first sync and the last.
 
 For the loss, the fast site trains alone for as many steps as fit into the whole time of the two sites, without any cost
@@ -13,7 +13,6 @@ import json
 import math
 import multiprocessing
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -25,13 +24,22 @@ from typing import Any
 
 from harness.events import events
 from harness.ports import free_port
-from harness.real_run import REPO
 from torchtitan_diloco import train
 from torchtitan_diloco.data.preparing.prepare import prepare
 
 RATES = (0.003, 0.006, 0.012)
 FAST_S = 0.06
 SLOW_S = 3 * FAST_S
+SYNC = """
+[semi_sync]
+sync_every = 100
+keep_pace = true
+outer.adaptive = true
+
+[lighthouse]
+address = "http://127.0.0.1:{port}"
+first_island = 0
+"""
 BASE = """
 model = {{ name = "llama3", n_layers = 1, dim = 32, n_heads = 2, ffn_dim = 96, hf_assets_path = "bundled:bpe2048" }}
 data = {{ held_out = 0.01, sources = [{{ path = "{corpus}" }}] }}
@@ -73,8 +81,7 @@ def run(
 ) -> Settings:
     """Train to the end, and return the merged tokens per second, the seconds and the held-out loss."""
     folder = Path(tempfile.mkdtemp(dir=scratch))
-    (snippet,) = re.findall(r"```toml\n(\[semi_sync\].*?)```", (REPO / "README.md").read_text(), re.DOTALL)
-    snippet = snippet.replace("lighthouse.example.org:29510", f"127.0.0.1:{free_port()}")
+    snippet = SYNC.format(port=free_port())
     (folder / "run.toml").write_text(BASE.format(corpus=scratch / "corpus") + snippet)
     words = [
         f"--{key}={value}" for key, value in (settings | {"semi_sync.num_islands": len(step_times)}).items()

@@ -26,7 +26,7 @@ def start(tmp_path):
     """Write the page's files, start its Lighthouse, and return a function that starts further commands."""
     follow(PAGE, tmp_path)
     file = tmp_path / "run.toml"
-    # The longer timeout is for a busy machine.
+    # This timeout is short, but outlasts the pauses of a busy machine.
     file.write_text(
         file.read_text().replace("steps = 2000", "steps = 300").replace("29510", str(free_port()))
         + "heartbeat_timeout_s = 10\n"
@@ -78,7 +78,8 @@ def test_a_run_of_0_5_0_resumes_and_moves_to_a_hub_and_back(start, tmp_path, tmp
     released = {"PYTHONPATH": str(unpack(RELEASES["0.5.0"], tmp_path_factory.mktemp("released")))}
 
     file = tmp_path / "run.toml"
-    file.write_text(file.read_text().replace("keep_pace = true\n", ""))
+    text = file.read_text().replace("[job]\nedition = 2", "[checkpoint]\nenable = true")
+    file.write_text(text.replace("[semi_sync]", "[semi_sync]\nouter.adaptive = true"))
 
     def island(number, flags="", **variables):
         command = SINGLE.replace("--island.id 1", f"--island.id {number}")

@@ -82,7 +82,7 @@ def test_the_run_finishes_although_the_first_jobs_do_not_overlap(wan, clusters, 
             for island in (1, 0):
                 first = jobs[island][0]
                 clusters[island]("scontrol", "release", str(first))
-                until(lambda i=island: len(merges(i, [i])) >= 8, "two intervals of one island alone")
+                until(lambda i=island: len(merges(i, [i])) >= 8, "merges of one island alone")
                 clusters[island](
                     "scancel", "--batch", "--signal=USR1", str(first)
                 )  # Slurm's walltime warning

@@ -55,13 +55,16 @@ def hub_settings(config: RunConfig) -> dict[str, Any]:
 
 def _require_values(config: RunConfig, earlier: Mapping[str, Any]) -> None:
     now = dict(items(config))
-    lines = [
-        f"\n  {key} = {shown('none' if value is None else value)}"
-        for key, value in sorted(earlier.items())
-        if now.get(key, value) != value
-    ]
+    lines = [_line(key, value) for key, value in sorted(earlier.items()) if now.get(key, value) != value]
     if lines:
         raise UserError(
             f"{edition.KEY}: the run {config.job.name} began with other defaults; remove {edition.KEY}, choose another "
             f"job.name for a new run, or keep these values by writing them in the file:{''.join(lines)}"
         )
+
+
+def _line(key: str, value: Any) -> str:
+    text = shown("none" if value is None else value)
+    if key.endswith(".bos"):
+        return f"\n  bos = {text} # in the table of {key.removesuffix('.bos')}"
+    return f"\n  {key} = {text}"

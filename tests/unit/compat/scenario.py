@@ -134,13 +134,11 @@ def train(file: Path | str, run_id: str, *overrides: str) -> dict[str, Any]:
     }
 
 
-def resume() -> dict[str, Any]:
+def resume(file: Path = RUN / "config.toml") -> dict[str, Any]:
     """Continue the stored run from step 8 to 12, with its stored config.toml and hub state."""
     run_id = json.loads((RUN / "run.json").read_text())["run_id"]
     with hub(run_id, RUN / "syncer") as url:
-        result = train(
-            RUN / "config.toml", run_id, "--transport.urls", url, "--training.steps", "12", "--island.amend"
-        )
+        result = train(file, run_id, "--transport.urls", url, "--training.steps", "12", "--island.amend")
     return result | {"ledger": ledger()}
 
 

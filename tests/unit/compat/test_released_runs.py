@@ -119,12 +119,13 @@ def test_an_added_edition_is_refused_until_the_listed_keys_are_kept(
     for command in ("validate", "run", "slurm submit"):
         options = ["--site", "cloud", "--slurm.ranks", "1", "--dry-run"] * ("slurm" in command)
         assert dispatch([*command.split(), "tiny.toml", *options, "--training.steps", "12"]) == 2
-        listed.append(dict(re.findall(r"  (\S+) = (.*)", capsys.readouterr().err)))
+        listed.append(dict(re.findall(r"  (\S+) = (\S+)", capsys.readouterr().err)))
     assert listed[0] == listed[1] == listed[2] and listed[0]["semi_sync.outer.adaptive"] == "false"
     kept = {key: json.loads(text) for key, text in listed[0].items()}
+    tables["data"]["sources"][0]["bos"] = kept.pop("bos")
     file.write_text(tomli_w.dumps(with_settings(tables, kept)))
-    assert dispatch(["validate", "tiny.toml"]) == 0
-    result = scenario.resume()
+    assert dispatch(["validate", "tiny.toml"]) == 0, capsys.readouterr().err
+    result = scenario.resume(file)
     assert_contains(plain(result), values["resume"], TRAINING_TOLERANCE)
     assert_contains(plain(result["losses"]), values["resume"]["losses"], 1e-4)
 
