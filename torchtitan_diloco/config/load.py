@@ -407,6 +407,9 @@ class _Loader:
                 if source.prepare_from and key not in layer.where:
                     sources[i] = replace(source, bos=edition.BOS)
                     layer.where[key] = edition.ORIGIN
+        for i, island in enumerate(self.islands):
+            supplied = (key for key, where in island.layer.where.items() if where == edition.ORIGIN)
+            self.written.where |= {f"{KEY}[{i}].{key}": edition.ORIGIN for key in supplied}
 
     def edition_values(self) -> dict[str, Any]:
         """Return the values that job.edition gives this run. Values outside their ranges count as absent."""

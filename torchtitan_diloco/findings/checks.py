@@ -22,7 +22,6 @@ from torchtitan_diloco.data.reading.checks import (
     initial_load_warnings,
     unprepared_sources,
 )
-from torchtitan_diloco.data.reading.run_sources import is_new
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
@@ -79,11 +78,13 @@ def missing_edition(run: Subject) -> Iterator[str]:
     sync = config.semi_sync
     if edition.KEY in run.resolved.written or sync.num_islands == 1 or not sync.traits.shared_anchor:
         return
+    from torchtitan_diloco.data.reading.run_sources import is_new  # slow: imports NumPy
+
     hosts = [urlsplit(url).hostname for url in (*config.transport.urls, config.lighthouse.address)]
     is_remote = any(host and not is_loopback(host) for host in hosts)
     if (is_queued(config) or is_remote) and is_new(config) and not hub_settings(config):
         yield Finding(
-            f"{edition.KEY} is not set, so the run has the oldest defaults, with which it starts only if the sites leave "
+            f"{edition.KEY} is not set, so the oldest defaults apply, by which a run starts only if the sites leave "
             "their queues together, and evicts a site after five silent seconds",
             f"if no site has trained yet, write edition = {edition.LATEST} under [job] "
             "(docs/reference/config.md#edition-2), and otherwise edition = 1",
@@ -92,7 +93,11 @@ def missing_edition(run: Subject) -> Iterator[str]:
 
 
 def added_edition(run: Subject) -> Iterable[str]:
-    require_stored_settings(run.config, run.resolved.from_edition)
+    """Check each island's stored run, also against the sources in its own table."""
+    prefixes = {table.id: f"islands[{i}]." for i, table in enumerate(run.config.islands)}
+    for view in run.views:
+        own = {key.removeprefix(prefixes.get(view.island.id, "")) for key in run.resolved.from_edition}
+        require_stored_settings(view, own)
     return ()
 
 

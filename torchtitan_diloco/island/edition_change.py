@@ -11,7 +11,6 @@ from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.schema.fields import get, items
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import must_agree
-from torchtitan_diloco.data.reading.run_sources import saved_settings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.ownership import STATE, folder_of
 from torchtitan_diloco.outer.amendments import AMENDABLE
@@ -24,6 +23,8 @@ def require_stored_settings(config: RunConfig, from_edition: Collection[str]) ->
     """Raise UserError if the keys ``from_edition`` contradict a checkpoint or a hub's state on this machine."""
     if not from_edition:
         return
+    from torchtitan_diloco.data.reading.run_sources import saved_settings  # slow: imports NumPy
+
     saved = next(saved_settings(config), None)
     if saved is not None:
         # A key that the checkpoint lacks had its default, since the file does not set it.
@@ -38,6 +39,9 @@ def require_earlier_settings(config: RunConfig, from_edition: Collection[str], b
     if before.job.edition == config.job.edition:
         return
     lasting = [key for key in from_edition if must_agree(key) or key.endswith(_OF_STORED_FILES)]
+    lasting = [
+        key for key in lasting if not key.startswith("islands[")
+    ]  # checkpoints do not record the tables
     earlier = dict(items(before))
     # Only a source can be missing, in a checkpoint without a record.
     _require_values(config, {key: earlier.get(key, "always") for key in lasting})

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -23,7 +24,9 @@ from torchtitan_diloco.cli.local.earlier import Plan, decide, require_same_data
 from torchtitan_diloco.cli.local.folder import RunFolder
 from torchtitan_diloco.cli.local.launch import prepare_data
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import register_transport
+from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.outer.codec.registry import register_codec
 from torchtitan_diloco.outer.names import add
 from torchtitan_diloco.outer.optim.registry import register_outer_optimizer
@@ -128,6 +131,13 @@ def test_an_added_edition_is_refused_until_the_listed_keys_are_kept(
     result = scenario.resume(file)
     assert_contains(plain(result), values["resume"], TRAINING_TOLERANCE)
     assert_contains(plain(result["losses"]), values["resume"]["losses"], 1e-4)
+
+
+def test_a_stored_hub_alone_refuses_an_added_edition() -> None:
+    shutil.rmtree(scenario.RUN / "island-0")
+    resolved = load_config("tiny.toml", {"job.edition": 2})
+    with pytest.raises(UserError, match=r"semi_sync\.outer\.adaptive = false"):
+        require_stored_settings(resolved.config, resolved.from_edition)
 
 
 def test_a_stored_run_resumes_with_the_same_losses_and_parameters(values: Any) -> None:

@@ -142,3 +142,11 @@ def test_a_new_cluster_run_gets_one_note(flags):
     assert noted(None) == ["job.edition"]
     assert noted(2) == []
     assert "semi_sync.outer.momentum" in noted(1) and "job.edition" not in noted(1)
+
+
+@pytest.mark.parametrize("number", [None, 2])
+def test_a_sites_own_folder_and_source_are_no_error_elsewhere(number):
+    own = 'job.dump_folder = "$ONLY_THERE/runs", data.sources = [{ path = "corpus", prepare_from = "bundled:kjv" }]'
+    resolved = load(text=SHORT.replace("nodes = 2", own), number=number)
+    assert [each for each in findings.check(resolved) if each.severity == "error"] == []
+    assert ("islands[1].data.sources[0].bos" in resolved.from_edition) == bool(number)
