@@ -28,6 +28,17 @@ NOT_JOINED = "not_joined"
 """The alert of a job that could not join the run. Unlike the others it outlasts a restart, until the island joins."""
 
 
+def describe_wait(event: dict[str, Any]) -> str:
+    """Format a `waiting` event as "whom (why)"."""
+    whom = event.get("for")
+    # Before 0.6.0, only a semicolon marked where the addresses and the progress begin.
+    why = str(event.get("brief") or str(event.get("why") or "").partition(";")[0])
+    names = ", ".join(map(str, whom)) if isinstance(whom, list) else str(whom or "")
+    if isinstance(whom, list) and whom:
+        names = f"island{'s' * (len(whom) > 1)} {names}"
+    return f"{names} ({why})" if names and why else names or why
+
+
 def write_json(path: Path, value: Any) -> None:
     """Write JSON atomically. Raises OSError."""
     write_whole(path, [f"{json.dumps(value, indent=1)}\n".encode()])

@@ -8,9 +8,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from torchtitan_diloco.observe.events import describe_wait
+from torchtitan_diloco.observe.summary import records
+from torchtitan_diloco.observe.summary.builder import SURVIVABLE, SummaryBuilder
+
 Event = dict[str, Any]
 
 _BLOCK = 1 << 20  # bytes of a log in memory at once
+_BATCH = 1000  # events that go to the summary at once, which is faster than one by one
 SILENT_S = 10.0
 """An island is silent after this many seconds plus three times its usual interval between `inner` events."""
 NUMBERS = ("t", "step", "steps", "tokens", "seconds", "round", "exchange_s", "stall_s")
@@ -130,7 +135,8 @@ class IslandFigures:
     """Running totals over the events of one island, all its incarnations together.
 
     Steps, tokens and losses are the island's own; a step that was trained twice (lost in a crash, then repeated)
-    counts once, with its latest loss.
+    counts once, with its latest loss. The tokens, the throughput and the failed slots come from the `SummaryBuilder`, as
+    those of `status` do. This class adds what a launcher needs to supervise the island.
     """
 
     step: int = 0
@@ -174,9 +180,11 @@ class IslandFigures:
     _gap_s: float = 0.0
     """Seconds between the latest two `inner` events of this incarnation; 0 before there are two."""
     _counted: int = 0
-    """Steps up to here are in `tokens`, or were not trained by this island but adopted from a peer."""
-    _stride: float = field(default=1.0, init=False)
     _step_tokens: int = 0
+    """Like `_counted`, an unused argument of the released constructor."""
+    _builder: SummaryBuilder = field(
+        default_factory=lambda: SummaryBuilder(0), init=False, repr=False, compare=False
+    )
     _applied: dict[int, int] = field(default_factory=dict)
     """Committed slot -> the step at which it was applied."""
     _inner_since: dict[str, tuple[float, float]] = field(default_factory=dict)
@@ -203,8 +211,12 @@ class IslandFigures:
     def add(self, events: Iterable[Event]) -> bool:
         """Accumulate events; return True if they reach a new step or committed slot."""
         progress = False
+        batch: list[Event] = []
         for event in events:
             kind = event["event"]
+            batch.append(event)
+            if len(batch) == _BATCH or kind == "end":  # the count in an `end` event replaces the summary's
+                self._summarize(batch)
             if kind == "rewind":
                 self._rewind(int(event["step"]))
             before = (self.step, self._slots[-1:])
@@ -218,17 +230,11 @@ class IslandFigures:
             elif kind == "budget":
                 self.budget = int(event["tokens"]), int(event["merged"])
             elif kind == "drain":
-                # Count the steps since the last `inner` event, which are not logged separately.
-                step = int(event.get("step") or 0)
-                # An island that keeps pace has trained only one step in each stride.
-                unlogged = int(max(0, step - self._counted) / self._stride)
-                self._counted = max(self._counted, step - unlogged)
-                self._trained_to(step)
+                self._trained_to(int(event.get("step") or 0))
             elif kind == "round":
                 self._round(event)
             elif kind in ("join", "heal"):
                 self.current_step = int(event.get("step") or 0)
-                self._counted = max(self._counted, self.current_step)
                 # If the whole run resumed from this step, later digests will change.
                 self.digests = {
                     s: d for s, d in self.digests.items() if self._applied[s] <= self.current_step
@@ -236,7 +242,7 @@ class IslandFigures:
                 if self.validation and self.validation[1] > self.current_step:
                     self.validation = None
                 self.taken_from = event.get("source", self.taken_from)
-            elif kind == "error" and event.get("kind") in ("fork", "checkpoint", "amend"):
+            elif kind == "error" and event.get("kind") in SURVIVABLE:
                 self.troubles.append(str(event.get("message") or event["kind"]))
             elif kind == "branch":
                 self.troubles += map(str, event.get("warnings", ()))
@@ -257,24 +263,27 @@ class IslandFigures:
             if kind in ("start", "join", "heal", "inner", "round", "leave", "end"):
                 self.waiting = ""
             progress |= self.step > before[0] or self._slots[-1:] > before[1]
+        self._summarize(batch)
         return progress
 
+    def _summarize(self, events: list[Event]) -> None:
+        """Update the figures that come from the summary, and empty ``events``."""
+        summary = self._builder.summary
+        tokens = summary.totals.tokens
+        failed = summary.failed_slots
+        self._builder.add(records.convert(events))
+        events.clear()
+        self.tokens += summary.totals.tokens - tokens
+        self.failed += summary.failed_slots - failed
+        if summary.step_s > 0:
+            self.tokens_per_second = summary.step_tokens / summary.step_s
+
     def _inner(self, event: Event) -> None:
-        step, tokens, seconds = (
-            int(event["step"]),
-            int(event.get("tokens") or 0),
-            float(event.get("seconds") or 0.0),
-        )
-        self._step_tokens = tokens
-        if steps := event.get("steps"):  # the other step numbers were skipped
-            self._counted = max(self._counted, step - int(steps))
-        self._trained_to(step)
+        self._trained_to(int(event["step"]))
         loss = event.get("loss")
         if isinstance(loss, int | float):
             self.first_loss = float(loss) if self.first_loss is None else self.first_loss
             self.last_loss = float(loss)
-        if seconds > 0:
-            self.tokens_per_second = tokens / seconds
         incarnation, now = str(event.get("incarnation")), float(event["t"])
         first, last = self._inner_since.get(incarnation, (now, now))
         self._inner_since[incarnation] = (first, now)
@@ -283,19 +292,14 @@ class IslandFigures:
         self.inner_wall_s += self._gap_s
 
     def _trained_to(self, step: int) -> None:
-        # One `inner` event stands for all steps since the one before it; its tokens are those of one step.
-        self.tokens += self._step_tokens * max(0, step - self._counted)
-        self._counted = max(self._counted, step)
         self.current_step = step
         self.step = max(self.step, step)
 
     def _round(self, event: Event) -> None:
         self.slot = int(event["round"])
-        self._stride = max(1.0, float(event.get("stride") or 1))
         if str(event.get("incarnation")) in self._inner_since:  # else before the time that is counted
             self.stall_s += float(event.get("stall_s") or 0.0)
         if not event.get("committed"):
-            self.failed += not event.get("empty")
             return
         if self.slot not in self._applied:
             self.committed += 1
@@ -310,8 +314,7 @@ class IslandFigures:
 
     def _rewind(self, step: int) -> None:
         """Discard all progress after ``step``."""
-        self.tokens -= self._step_tokens * max(0, self._counted - step)
-        self.step = self.current_step = self._counted = step
+        self.step = self.current_step = step
         for slot in [slot for slot, at in self._applied.items() if at > step]:
             del self._applied[slot]
             self.digests.pop(slot, None)
@@ -393,17 +396,6 @@ def current_step(island_folder: str | Path) -> int:
     figures = IslandFigures()
     figures.add(EventTail(Path(island_folder) / "events.jsonl", _BLOCK).read())
     return figures.current_step or read_island(island_folder).current_step
-
-
-def describe_wait(event: Event) -> str:
-    """Format a `waiting` event as "whom (why)"."""
-    whom = event.get("for")
-    # Before 0.6.0, only a semicolon marked where the addresses and the progress begin.
-    why = str(event.get("brief") or str(event.get("why") or "").partition(";")[0])
-    names = ", ".join(map(str, whom)) if isinstance(whom, list) else str(whom or "")
-    if isinstance(whom, list) and whom:
-        names = f"island{'s' * (len(whom) > 1)} {names}"
-    return f"{names} ({why})" if names and why else names or why
 
 
 def _is_event(event: Event) -> bool:

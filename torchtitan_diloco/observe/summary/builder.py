@@ -8,8 +8,7 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
-from torchtitan_diloco.observe.events import NOT_JOINED
-from torchtitan_diloco.observe.reading import describe_wait
+from torchtitan_diloco.observe.events import NOT_JOINED, describe_wait
 from torchtitan_diloco.observe.scores import mixture_loss
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.delay import DelayMeter

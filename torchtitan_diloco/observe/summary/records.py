@@ -1,6 +1,8 @@
 """Typed events, with only the fields that summaries use. They decode several times faster than dictionaries."""
 
 import json
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Annotated, Any, get_args
 
 import msgspec
@@ -178,7 +180,8 @@ Known = (
     Start | Join | Rewind | Inner | Validation | Round | Outlier | Amend | Account | Budget | Alert | Consensus
     | Waiting | Heal | Checkpoint | Milestone | Branch | Drain | Leave | Error | End | Skip | Guard | Mixture | Unmerged
 )  # fmt: skip
-KINDS = frozenset(kind.__struct_config__.tag for kind in get_args(Known))
+_TYPES = {kind.__struct_config__.tag: kind for kind in get_args(Known)}
+KINDS = frozenset(_TYPES)
 _DECODER = msgspec.json.Decoder(Known)
 
 
@@ -194,6 +197,15 @@ def decode(lines: bytes) -> tuple[list[Known], int]:
             except (ValueError, TypeError, KeyError, RecursionError):
                 damaged += 1
         return records, damaged
+
+
+def convert(events: Iterable[dict[str, Any]]) -> list[Known]:
+    """Return the records of events that are already parsed, without the damaged ones and those of unknown kinds."""
+    records = []
+    for event in events:
+        with suppress(KeyError, ValueError):
+            records.append(msgspec.convert(event, _TYPES[event["event"]]))
+    return records
 
 
 def _decode_line(line: bytes) -> list[Known]:
