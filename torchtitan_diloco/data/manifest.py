@@ -2,17 +2,16 @@
 
 import hashlib
 import json
-from contextlib import suppress
-from dataclasses import asdict, dataclass, field, is_dataclass
+from dataclasses import asdict, dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.missing_corpus import remedy
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.outer.schema import Natural
 
 FORMAT_VERSION = 1
 FILE_NAME = "manifest.json"
@@ -23,7 +22,7 @@ class FileRecord:
     """One file: name (no folder), size in bytes, SHA-256 as hex."""
 
     name: str
-    bytes: int
+    bytes: Natural
     sha256: str
 
 
@@ -35,22 +34,22 @@ class TokenizerRecord:
     """See tokenizer.tokenizer_sha256."""
     path: str
     """As given when the corpus was prepared; informational only."""
-    vocab_size: int
+    vocab_size: Natural
     """Largest id plus one."""
-    bos_id: int | None
+    bos_id: Natural | None
     """None if the tokenizer names no BOS token, or the documents were prepared without it."""
-    eos_id: int
+    eos_id: Natural
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Counts:
     """Packing statistics."""
 
-    documents: int
-    sequences: int
-    tokens: int
+    documents: Natural
+    sequences: Natural
+    tokens: Natural
     """Predictions (labels) in all sequences: sequences x seq_len."""
-    dropped_tokens: int
+    dropped_tokens: Natural
     """Predictions left out because they filled no whole sequence: fewer than seq_len."""
 
 
@@ -58,8 +57,8 @@ class Counts:
 class Manifest:
     """Metadata of a prepared corpus."""
 
-    format_version: int
-    seq_len: int
+    format_version: Natural
+    seq_len: Natural
     dtype: str
     """"uint16" or "uint32", little-endian."""
     tokenizer: TokenizerRecord
@@ -104,51 +103,24 @@ def sha256_file(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _what(value: Any) -> str:
-    """Describe the JSON type of a value."""
-    if value is None or isinstance(value, bool):
-        return json.dumps(value)
-    names = {dict: "an object", list: "a list", str: "text", float: "a fraction", int: "a number"}
-    return names[type(value)]
+class _Versioned(msgspec.Struct):
+    """The field that the manifests of all format versions have."""
 
-
-def _read(kind: Any, value: Any, where: str) -> Any:
-    """Parse and recursively validate a field of the given type. Raises ValueError naming the invalid field."""
-    if is_dataclass(kind):
-        if not isinstance(value, dict):
-            raise ValueError(f"{where} is {_what(value)} instead of an object")
-        types = get_type_hints(kind)
-        prefix = "" if where == "it" else f"{where}."
-        for name in [name for name in types if name not in value] + sorted(value.keys() - types.keys()):
-            raise ValueError(f"{prefix}{name} is {'missing' if name in types else 'unknown'}")
-        return kind(**{name: _read(of, value[name], prefix + name) for name, of in types.items()})  # type: ignore[operator]
-    if get_origin(kind) is tuple:
-        if not isinstance(value, list):
-            raise ValueError(f"{where} is {_what(value)} instead of a list")
-        with suppress(msgspec.ValidationError):  # far faster for many files; the loop below names a fault
-            records = msgspec.convert(value, kind)
-            if all(len(item) == len(FileRecord.__slots__) and item["bytes"] >= 0 for item in value):
-                return records
-        return tuple(_read(get_args(kind)[0], item, f"{where}[{i}]") for i, item in enumerate(value))
-    allowed = get_args(kind) or (kind,)
-    if type(value) not in allowed:
-        raise ValueError(f"{where} is {_what(value)} instead of {'text' if str in allowed else 'a number'}")
-    if isinstance(value, int) and value < 0:
-        raise ValueError(f"{where} is {value}, below 0")
-    return value
+    format_version: Natural
 
 
 @lru_cache(maxsize=1)
 def _parse(text: str) -> Manifest | int:
     """Return the manifest, or its format version if that is another. Opening a corpus asks several times in a row."""
     data = json.loads(text)
-    if not isinstance(data, dict):
-        raise ValueError(f"it is {_what(data)} instead of an object")
-    version: int = _read(int, data.get("format_version"), "format_version")
+    version = msgspec.convert(data, _Versioned).format_version
     if version != FORMAT_VERSION:
         return version
-    digest = _read(str, data.pop("digest", None), "digest")
-    manifest: Manifest = _read(Manifest, {"input_format": "auto"} | data, "it")
+    digest = data.pop("digest", None)
+    manifest = msgspec.convert(data, Manifest)
+    # msgspec fills in a dataclass's defaults, and ignores unknown fields.
+    for name in sorted({*data, "input_format"} ^ Manifest.__dataclass_fields__.keys()):
+        raise ValueError(f"{name} is {'unknown' if name in data else 'missing'}")
     if manifest.digest != digest:
         raise ValueError("its digest does not match its contents")
     # The digest does not cover the file list.

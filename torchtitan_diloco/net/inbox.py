@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.schema import convert
 
 PHASES = ("joining", "ready", "training", "done", "left", "failed")
 OVERHEAD = 1024  # bytes charged per message, so that the quota also limits empty ones
@@ -59,12 +60,14 @@ class Status:
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> "Status":
         """Raises RequestError if a field is missing or invalid."""
-        example = cls(0, "")
-        for name in cls.__dataclass_fields__:
-            value = data.get(name)
-            if type(value) is not type(getattr(example, name)) or (name == "phase" and value not in PHASES):
-                raise RequestError("malformed", f"{name} is {value!r}")
-        return cls(**{name: data[name] for name in cls.__dataclass_fields__})
+        try:
+            # A missing field becomes None, so that it is refused instead of getting its default.
+            status: Status = convert(dict.fromkeys(cls.__dataclass_fields__) | data, cls)
+        except ValueError as error:
+            raise RequestError("malformed", str(error)) from None
+        if status.phase not in PHASES:
+            raise RequestError("malformed", f"phase is {status.phase!r}")
+        return status
 
 
 class Address(NamedTuple):

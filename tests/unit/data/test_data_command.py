@@ -93,7 +93,7 @@ def test_verify_notices_files_that_the_manifest_lacks(
     for files, message in (
         ([], "files names no data files"),
         (manifest["files"][1:], "sequences, its manifest lists"),
-        ([{"name": 5, "bytes": 1, "sha256": ""}], "files[0].name is a number instead of text"),
+        ([{"name": 5, "bytes": 1, "sha256": ""}], "Expected `str`, got `int` - at `$.files[0].name`"),
     ):
         (output / "manifest.json").write_text(json.dumps(manifest | {"files": files}))
         assert dispatch(["data", "verify", str(output)]) == 2

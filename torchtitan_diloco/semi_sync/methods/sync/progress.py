@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from torchtitan_diloco.outer.digest import link
+from torchtitan_diloco.outer.schema import convert
 
 FORMAT = 1
 
@@ -98,10 +99,5 @@ class ProgressState:
         """Parse the result of ``to_json``. Raises ValueError or KeyError if malformed."""
         if data.get("format") != FORMAT:
             raise ValueError(f"the account has format {data.get('format')!r}, this version reads {FORMAT}")
-        values: dict[str, Any] = {
-            name: int(data[name]) for name in ("step", "slot", "tokens_total", "tokens")
-        }
-        values |= {name: str(data[name]) for name in ("lineage", "origin", "digest")}
-        values["positions"] = {str(name): int(position) for name, position in data["positions"].items()}
-        values["share"] = {int(island): float(steps) for island, steps in data["share"].items()}
-        return cls(**values)
+        state: ProgressState = convert({name: data[name] for name in cls.__slots__}, cls, str_keys=True)
+        return state
