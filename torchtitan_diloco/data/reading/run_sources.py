@@ -114,8 +114,7 @@ def saved_settings(config: RunConfig) -> Iterator[Settings]:
     """Yield the settings in the newest checkpoint of this island, and then of the others in its run folder."""
     names = (folder.name.removeprefix("island-") for folder in _island_folders(config))
     for number in dict.fromkeys([config.island.id, *(int(name) for name in names if name.isdecimal())]):
-        # Another island may be deleting a checkpoint, and the folder may need a variable of another machine.
-        with suppress(OSError, UserError):
+        with suppress(OSError):  # another island may be deleting a checkpoint
             if record := resumed_record(replace(config, island=replace(config.island, id=number))):
                 yield record.settings
 
