@@ -26,9 +26,11 @@ def start(tmp_path):
     """Write the page's files, start its Lighthouse, and return a function that starts further commands."""
     follow(PAGE, tmp_path)
     file = tmp_path / "run.toml"
+    # Island 0 could finish the shortened run alone.
+    text = file.read_text().replace("[semi_sync]", '[semi_sync]\nfound = "wait_all"')
     # This timeout is short, but outlasts the pauses of a busy machine.
     file.write_text(
-        file.read_text().replace("steps = 2000", "steps = 300").replace("29510", str(free_port()))
+        text.replace("steps = 2000", "steps = 300").replace("29510", str(free_port()))
         + "heartbeat_timeout_s = 10\n"
     )
 
