@@ -17,7 +17,7 @@ from torchtitan_diloco.planning.resources import Bytes
 from torchtitan_diloco.planning.saving import saves
 from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Island, Scenario
 from torchtitan_diloco.planning.throughput import overwritten_share, throughput
-from torchtitan_diloco.planning.timing import Timing, following_period_s, predict, rejoin_s
+from torchtitan_diloco.planning.timing import Timing, following_period_s, predict, rejoin_s, upload_rate
 from torchtitan_diloco.planning.traffic import merge_rules, traffic
 from torchtitan_diloco.sites.network import kind_at
 from torchtitan_diloco.units import duration, size
@@ -228,11 +228,15 @@ def shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
         steps = scenario.config.semi_sync.sync_every * timing.sync_period_s / timing.interval_s
         yield f"exchanges cannot keep up with semi_sync.sync_every: each fragment syncs every {steps:.0f} steps or more"
     if timing.needed_period_s > timing.sync_period_s:
-        slowest = max(scenario.islands, key=lambda island: following_period_s(scenario, island))
+        sent = scenario.parameters * traffic(scenario.config).sent
+        slowest = max(
+            scenario.islands,
+            key=lambda each: max(following_period_s(scenario, each), sent / upload_rate(each)),
+        )
         yield (
             f"island {slowest.config.island.id} needs {duration(timing.needed_period_s)} per sync, but the hub waits only "
-            f"{duration(timing.sync_period_s)} (hub.max_stretch), so it will fall behind and add little to the model; use a "
-            "faster link or raise semi_sync.sync_every"
+            f"{duration(timing.sync_period_s)} (hub.max_stretch), so it will fall behind and add little to the model, "
+            "although the figures above count its tokens in full; use a faster link or raise semi_sync.sync_every"
         )
 
 

@@ -21,7 +21,6 @@ from torchtitan_diloco.outer.stretch import GAIN, longest_gap
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.planning.fabric import FABRIC
 from torchtitan_diloco.planning.hub_load import hub_load, tile_threads, transfer_rate
-from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.merging import merge_cost
 from torchtitan_diloco.planning.saving import saves
 from torchtitan_diloco.planning.scenario import COPY_RATE, Island, Scenario
@@ -186,7 +185,7 @@ def _bounded(scenario: Scenario, timing: Timing) -> Timing:
     served = []
     awaited = []
     for island, limit_s in zip(scenario.islands, limits, strict=True):
-        served.append(_pipelined_s(_exchange(_with_link(scenario, island.link), slots), slots))
+        served.append(_pipelined_s(_exchange(_with_link_of(scenario, island), slots), slots))
         needed_s = max(served[-1], following_period_s(scenario, island))
         awaited.append(min(needed_s, limit_s))
     hub_s = timing.hub_core_s / scenario.merge_threads
@@ -194,8 +193,15 @@ def _bounded(scenario: Scenario, timing: Timing) -> Timing:
     return replace(timing, sync_period_s=period_s, needed_period_s=timing.sync_period_s)
 
 
-def _with_link(scenario: Scenario, link: Link) -> Scenario:
-    return replace(scenario, islands=tuple(replace(each, link=link) for each in scenario.islands))
+def _with_link_of(scenario: Scenario, island: Island) -> Scenario:
+    """Give all islands this one's link and cap on uploads."""
+    capped = scenario.changed({"transport.max_rate": island.config.transport.max_rate})
+    return replace(capped, islands=tuple(replace(each, link=island.link) for each in capped.islands))
+
+
+def upload_rate(island: Island) -> float:
+    """Return the bytes per second that an island's link and ``transport.max_rate`` allow."""
+    return min(island.link.rate, island.config.transport.max_rate * 1e6 / 8 or math.inf)
 
 
 def longest_stretch(scenario: Scenario, island: Island) -> float:
@@ -256,9 +262,8 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -
     if traits.hub_clock:  # the fastest of the others sets the pace
         interval_s = sorted(each.compute_s for each in scenario.islands)[_is_fastest(scenario, island)]
         # A slow link lengthens the interval only while its site runs, and that site may be in the queue.
-        best = max((each.link for each in scenario.islands), key=lambda link: link.rate)
         if timing.sync_period_s > interval_s:
-            timing = predict(_with_link(scenario, best))
+            timing = predict(_with_link_of(scenario, max(scenario.islands, key=upload_rate)))
     shortest_s = max(interval_s, timing.sync_period_s)
     longest_s = max(interval_s * longest_stretch(scenario, island), shortest_s)
 

@@ -2,6 +2,7 @@
 
 import math
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -71,7 +72,8 @@ def test_pacing_changes_no_slot_on_the_recipes_links(tmp_path):
 
 @pytest.mark.parametrize("fragments", [2, pytest.param(20, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("direction", ["upload", "download"])
-def test_the_interval_follows_a_slow_link_and_returns(tmp_path, direction, fragments):
+def test_the_interval_follows_a_slow_link_and_returns(tmp_path, direction, fragments, caplog):
+    caplog.set_level("INFO", "torchtitan_diloco.hub.core.pacing")
     calendar = {1: ALWAYS, 2: ALWAYS}
     overrides = {"lighthouse.patience_s": 60.0}
     with two_sites(tmp_path) if fragments == 2 else simulate(tmp_path, calendar, overrides=overrides) as run:
@@ -85,6 +87,8 @@ def test_the_interval_follows_a_slow_link_and_returns(tmp_path, direction, fragm
         assert run.period_s(since=4100) == pytest.approx(INTERVAL_S, rel=0.1)
         merged, useful = run.tokens(2)
         assert useful > 0.98 * merged and not run.alerts and not alerts(tmp_path)
+    logged = [int(steps) for steps in re.findall(r"merging about every (\d+) steps", caplog.text)]
+    assert logged[0] > 1.5 * run.config.semi_sync.sync_every >= logged[-1]
 
 
 @pytest.mark.parametrize("direction", [pytest.param("upload", marks=pytest.mark.slow), "download"])
@@ -107,9 +111,11 @@ def test_past_the_bound_the_hub_names_the_site_and_the_rates(tmp_path, direction
         assert run.hub.rounds.pacing.alert() == ""
 
 
-def test_plan_predicts_the_bound_and_warns(tmp_path):
-    with two_sites(tmp_path, gbit=0.07) as run:
-        plan = estimate(run.scenario)
+@pytest.mark.parametrize(("gbit", "max_rate"), [(0.07, 0.0), (3.0, 70.0)])
+def test_plan_predicts_the_bound_and_warns(tmp_path, gbit, max_rate):
+    with two_sites(tmp_path, gbit=gbit) as run:
+        capped = run.scenario.changed({"transport.max_rate": max_rate}).islands[2]
+        plan = estimate(replace(run.scenario, islands=(*run.scenario.islands[:2], capped)))
     assert plan.sync_period_s == pytest.approx(4 * INTERVAL_S, rel=0.01)
     assert any(re.match(r"island 2 needs .* will fall behind", text) for text in plan.warnings)
 
@@ -144,4 +150,5 @@ def test_status_weighs_tokens_as_the_hub_does_and_lasting_staleness_is_an_alert(
         merged - useful
     )
     assert f"({status['tokens_useful']:,} useful)" in headline(status)
+    assert "island 2's deltas were late" in " ".join(status["warnings"])
     assert "stale" not in read_folders(tmp_path).summaries()[2].alerts

@@ -44,7 +44,10 @@ def test_queues_and_a_long_outage_cost_the_decoupled_recipe_only_the_work_of_the
         run.run_until(40 * HOUR_S, lambda: len(run.endings) == 6)
     assert [reason for _, reason in run.endings] == 3 * ["walltime"] + 3 * ["done"]
     lost = [site.method.token_account.counts().lost for site in run.sites]
-    assert lost[0].pop("stale") < run.possible_tokens(0, outage.seconds + HOUR_S / 2)
+    # The site's leases lapse during the outage, so its last steps before the heal may read another site's samples.
+    assert lost[0].pop("stale") + lost[0].pop("duplicate", 0) < run.possible_tokens(
+        0, outage.seconds + HOUR_S / 2
+    )
     assert lost == [{}, {}, {}]
     assert [event for folder in tmp_path.iterdir() for event in events(folder, "error")] == []
     assert audit_run([tmp_path]).problems == []

@@ -55,7 +55,8 @@ def findings(folder, seed, overrides=None):
             if useful < max(0.85 * merged, possible) or run.lag(island) > 2:
                 kind = "joiner stays behind" if island == late else "member falls behind"
                 found[kind] = f"{useful / max(1, merged):.0%} useful, {run.lag(island):g} intervals behind"
-        if run.period_s(began) > 1.3 * period_s:
+        # A fragment's next exchange begins only after a step of its island, and these steps are long.
+        if run.period_s(began) > max(1.3 * period_s, 1.1 * run.plan.delay_s):
             found["needless stretch"] = f"{run.period_s(began):.0f} s, not {period_s:.0f}"
         if run.alerts or run.endings:
             found["false alarm"] = f"{run.alerts} {run.endings}"

@@ -5,6 +5,7 @@ One rule serves both directions: a slot waits for an island whose bytes are late
 its announcement, because an island cannot send a fresh delta without the fragment's previous result.
 """
 
+import logging
 import math
 
 from torchtitan_diloco.hub.core.membership import Direction, MemberEntry, Phase
@@ -12,6 +13,10 @@ from torchtitan_diloco.hub.core.policy import HubContext
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.outer.stretch import GAIN, longest_gap
 
+logger = logging.getLogger(__name__)
+
+REPORTED_CHANGE = 1.5
+"""The factor by which the stretch must change before the hub logs it again."""
 MEASURE_S = 600.0
 """The shortest time over which the rate of an overdue island is measured."""
 OVERDUE_SLOTS = 3
@@ -28,11 +33,22 @@ class Pacing:
         self._results: dict[int, SlotRecord] = {}  # the latest of each fragment
         self._commits: list[tuple[int, float]] = []  # slot and time, for two results of each fragment
         self._passed_at = {"download": -math.inf, "upload": -math.inf}  # the latest announcement and merge
+        self._logged_stretch = 1.0
 
     def committed(self, record: SlotRecord) -> None:
         self._results[self._hub.run.clock.fragment_of(record.slot)] = record
         self._commits.append((record.slot, self._hub.now()))
-        del self._commits[: -2 * self._hub.run.clock.fragments]
+        fragments = self._hub.run.clock.fragments
+        if len(self._commits) > 2 * fragments:
+            # A stretch skips slots, so their numbers measure it, and a pause of the whole run does not count.
+            oldest, _ = self._commits.pop(0)
+            self._log_stretch((record.slot - oldest) / (2 * fragments), record.slot)
+
+    def _log_stretch(self, stretch: float, slot: int) -> None:
+        if max(stretch / self._logged_stretch, self._logged_stretch / stretch) > REPORTED_CHANGE:
+            self._logged_stretch = stretch
+            every = self._hub.run.clock.every(slot)
+            logger.info("merging about every %.0f steps (semi_sync.sync_every = %d)", stretch * every, every)
 
     def lagging(self, fragment: int) -> list[MemberEntry]:
         """List the members and joiners that lack a fragment's latest result, and are not gaining on the hub."""

@@ -145,6 +145,12 @@ def _notes(run: Run, recent: RecentMerges) -> list[str]:
             found.append(f"island {island}: skipped {damaged} damaged line(s) of events.jsonl")
     found += dict.fromkeys(warning for one in summaries.values() for warning in one.branch_warnings)
     found += [one.lasting_stall for one in summaries.values() if one.lasting_stall]
+    for island, one in summaries.items():
+        if one.account and one.account.useful < one.account.merged / 2:
+            share = one.account.useful / one.account.merged
+            found.append(
+                f"island {island}'s deltas were late, so only {share:.0%} of its merged tokens are useful"
+            )
     return [*found, *held_out.different_samples(run), *budget.budget_warnings(run), *recent.warnings()]
 
 
