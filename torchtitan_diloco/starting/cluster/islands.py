@@ -12,6 +12,7 @@ from torchtitan_diloco.listening import url_of
 from torchtitan_diloco.planning.model_size import parameter_count
 from torchtitan_diloco.planning.scenario import per_island
 from torchtitan_diloco.sites.load import Profile, load_site
+from torchtitan_diloco.sites.schema import Site
 from torchtitan_diloco.starting.draft import Draft
 from torchtitan_diloco.starting.inputs import Inputs
 
@@ -71,7 +72,7 @@ def add_islands(draft: Draft, inputs: Inputs, profiles: Sequence[Profile], model
     if not all(0 < count <= MOST_NODES for count in inputs.nodes):
         raise UserError(f"--nodes: give numbers from 1 to {MOST_NODES}")
     gpus = 2 ** round(math.log2(parameter_count(model) / PARAMETERS_PER_GPU))
-    usual = [math.ceil(gpus / (each.site.gpus_per_node or 1)) for each in profiles]
+    usual = [_nodes_for(gpus, each.site) for each in profiles]
     nodes = per_island(inputs.nodes or usual, len(profiles), "--nodes")
     accounts = per_island(inputs.accounts or [ACCOUNT], len(profiles), "--accounts")
     tables = []
@@ -92,6 +93,13 @@ def add_islands(draft: Draft, inputs: Inputs, profiles: Sequence[Profile], model
         draft.remarks.append(
             f"Image: build one at {name}, and set that island's slurm.image (docs/sites/{name}.md)."
         )
+
+
+def _nodes_for(gpus: float, site: Site) -> int:
+    """Return the nodes that have so many GPUs, or the most that the site's default queue allows."""
+    queues = [each for each in site.queues if each.partition in ("", site.partition) and each.qos == site.qos]
+    most = max((each.max_nodes or MOST_NODES for each in queues), default=MOST_NODES)
+    return min(math.ceil(gpus / (site.gpus_per_node or 1)), most)
 
 
 def _spool(island: int) -> str:
