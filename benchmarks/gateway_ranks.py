@@ -1,4 +1,4 @@
-"""The four ranks of ``gateways.py``. It uses the import paths of release 0.1, so that it also runs with that commit."""
+"""The four ranks of ``gateway_memory``."""
 
 import gc
 import json
@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from torchtitan_diloco.checkpoint.outer import OuterParts
-from torchtitan_diloco.config.own import (
+from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
     LighthouseConfig,
@@ -26,8 +26,8 @@ from torchtitan_diloco.config.own import (
     TransportConfig,
 )
 from torchtitan_diloco.exchange import find_transport, make_transport
-from torchtitan_diloco.island.drain import DrainFlag
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters, local_part
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup, make_method
@@ -35,7 +35,6 @@ from torchtitan_diloco.sweep.grid import flatten
 
 RANKS, FRAGMENTS, LAYERS = 4, 4, 16
 WARM_UP, STEPS, NEVER = 6, 12, 1000
-CURRENT = "gateways" in Setup.__dataclass_fields__
 
 
 def build(model: nn.Module, phase: str, url: str, gateways: int) -> Any:
@@ -57,7 +56,8 @@ def build(model: nn.Module, phase: str, url: str, gateways: int) -> Any:
         drain=DrainFlag(),
         make_transport=partial(make_transport, IslandConfig(), LighthouseConfig(), link),
         settings=dict(flatten(asdict(config), "semi_sync.")) | {"training.steps": NEVER},
-        **({"gateways": gateways, "background": True} if CURRENT else {}),
+        gateways=gateways,
+        background=True,
     )
     return make_method(setup)
 
@@ -104,8 +104,7 @@ def train(method: Any, shards: list[torch.Tensor], step_s: float) -> list[float]
 
 
 def rejoin(method: Any) -> None:
-    allocate = [method.allocate] if CURRENT else []
-    method.restore(*OuterParts().read(Path("checkpoint"), method.group.is_gateway, *allocate))
+    method.restore(*OuterParts().read(Path("checkpoint"), method.group.is_gateway, method.allocate))
     assert method.join(WARM_UP) > WARM_UP
 
 

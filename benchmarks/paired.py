@@ -9,9 +9,6 @@ from typing import Any
 
 import numpy as np
 
-WIDEST = 0.05
-"""A wider interval is inconclusive: noise comes in bursts, which the bootstrap treats as independent."""
-
 
 def machine() -> str:
     """Describe the hardware and its load."""
@@ -37,15 +34,6 @@ def interval(ratios: Sequence[float], samples: int = 4000) -> tuple[float, float
     draws = np.random.default_rng(0).choice(np.array(ratios), (samples, len(ratios)))
     low, high = np.percentile(np.median(draws, axis=1), (2.5, 97.5))
     return float(low), float(high)
-
-
-def verdict(low: float, high: float, target: float) -> str:
-    """Compare the confidence interval with the target."""
-    if high - low > WIDEST:
-        return f"not resolved (the interval is wider than {WIDEST}): the machine is too busy"
-    if low >= target:
-        return "met"
-    return "MISSED" if high < target else "not resolved (the interval holds it): measure for longer"
 
 
 def require_counts(parser: argparse.ArgumentParser, arguments: argparse.Namespace, *names: str) -> None:

@@ -1,6 +1,6 @@
 """A tiny pre-norm transformer whose replicas run as one batched computation.
 
-At this size a step is mostly dispatch overhead, so one TorchTitan model per island would multiply the cost of the study.
+At this size a step is mostly dispatch overhead, so one TorchTitan model per island would multiply the cost of a run.
 Shape suffixes: M islands, B samples, L positions, T = B * L, D width, V vocabulary.
 """
 

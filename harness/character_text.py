@@ -12,7 +12,6 @@ import torch
 from torchtitan_diloco import assets
 from torchtitan_diloco.errors import UserError
 
-GCIDE = Path("/usr/share/dictd/gcide.dict.dz")
 KJV = Path(assets.__file__).parent / "kjv" / "kjv.txt.gz"
 VOCABULARY = 96  # printable ASCII, and one token for all other bytes
 HELD_OUT = 2048  # samples per domain

@@ -1,4 +1,4 @@
-"""The quality study's transformer on virtual sites, with faults and legitimate changes, to test the guard on deltas."""
+"""The character model on virtual sites, with faults and legitimate changes, to test the guard on deltas."""
 
 import json
 import math

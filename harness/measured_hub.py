@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-# Any version of the package can run this.
+from harness.releases import REPO
+
 PROGRAM = """
 import json, sys, threading, time
 from torchtitan_diloco.cli import main
@@ -28,15 +29,15 @@ START_S = 120
 
 
 class MeasuredHub:
-    """A hub of the package in ``source``, with PyTorch's default number of threads. Logs go to hub.log in ``folder``."""
+    """A hub with PyTorch's default number of threads. Logs go to hub.log in ``folder``."""
 
-    def __init__(self, source: Path, folder: Path, arguments: Sequence[str]) -> None:
+    def __init__(self, folder: Path, arguments: Sequence[str]) -> None:
         environment = {key: value for key, value in os.environ.items() if key != "OMP_NUM_THREADS"}
         port, log = folder / "port", folder / "hub.log"
         with open(log, "w") as errors:
             self._process = subprocess.Popen(
                 [sys.executable, "-c", PROGRAM, *arguments, "--port-file", str(port)],
-                cwd=folder, env=environment | {"PYTHONPATH": str(source)}, text=True,
+                cwd=folder, env=environment | {"PYTHONPATH": str(REPO)}, text=True,
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors,
             )  # fmt: skip
         deadline = time.monotonic() + START_S

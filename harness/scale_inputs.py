@@ -1,4 +1,4 @@
-"""The processes of ``benchmarks.scale``. They work with release 0.5.0 too, and each imports only what it uses."""
+"""The processes of ``benchmarks.long_run_cost``. Each imports only what it uses."""
 
 import gzip
 import importlib

@@ -54,5 +54,5 @@ def section(name: str, settings: Mapping[str, Any]) -> Settings:
 
 def semi_sync_config(settings: Mapping[str, Any]) -> SemiSyncConfig:
     """Validate dotted [semi_sync] keys as the trainer would. Raises UserError."""
-    # The study supplies its own transport; the hub is named because every method accepts it.
+    # The caller supplies its own transport; the hub is named because every method accepts it.
     return run_config({"transport.kind": "hub"} | section("semi_sync", settings)).semi_sync

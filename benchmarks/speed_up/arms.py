@@ -4,13 +4,15 @@ A run's length counts steps of one batch. A link's times count the run's own ste
 """
 
 import math
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from harness.releases import REPO
-from harness.settings import Settings
+from harness.settings import Settings, run_config
+from torchtitan_diloco.config.schema.run import RunConfig
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 STEPS = 6000
@@ -63,7 +65,12 @@ class Model:
     def path(self) -> Path:
         return Path(__file__).parent / self.file
 
+    def config(self, settings: Settings) -> RunConfig:
+        """Return the file's configuration with these dotted keys. Raises UserError."""
+        return run_config(settings, tomllib.loads(self.path.read_text()))
 
+
+TINY = Model("tiny.toml", ("gcide",), 4096, batches=8000, held_out_sequences=2048)
 SMALL = Model("base.toml", ("gcide",), 16384, batches=62_000, held_out_sequences=2048)
 LARGE = Model("large.toml", ("gcide", "wn", "foldoc"), None, batches=15_000, held_out_sequences=8192)
 
@@ -85,18 +92,20 @@ class Link:
     hub_steps: float = 0.0
 
 
-RECIPE_LINK = Link("2Gbit,25ms", 36.3, 1.0)
-SHARED_LINK = replace(RECIPE_LINK, hub_steps=0.24)
+SHARED_LINK = Link("2Gbit,25ms", 36.3, 1.0, hub_steps=0.24)
 """The hub's link is no faster than one site's."""
 FREE_LINK = Link("unlimited", 0.0, 0.0)
 
 
 @dataclass(frozen=True)
 class Arm:
-    """A method on some islands. ``slowdowns`` has each island's step time, and the first island is the fastest."""
+    """A method on some islands. ``slowdowns`` has each island's step time, and the first island is the fastest.
+
+    The method "ours" is the recipe's. Under "equal", a run's settings choose the method, and each island has fixed batches.
+    """
 
     name: str
-    method: Literal["alone", "ours", "lighthouse", "torchft"]
+    method: Literal["alone", "ours", "equal", "lighthouse", "torchft"]
     slowdowns: tuple[float, ...] = (1.0,)
     link: Link = SHARED_LINK
     model: Model = LARGE
@@ -123,43 +132,6 @@ LONG_INTERVAL_FLEET = replace(FLEET, name="the recipe's speeds, Muon, H = 60")
 FIXED_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fixed outer step")
 RECIPE_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, the recipe's outer step")
 FREE_LINK_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fp32 and an unlimited link", link=FREE_LINK)
-SMALL_FLEET = Arm("small model, three speeds", "ours", THREE_SPEEDS, RECIPE_LINK, SMALL)
-TORCHFT = replace(SMALL_FLEET, name="small model, idealized TorchFT", method="torchft")
-
-
-@dataclass(frozen=True)
-class TorchFTSchedule:
-    """When TorchFT's islands exchange. Each takes steps in proportion to its speed, so that none waits for another.
-
-    Attributes:
-        turn: The fastest island's steps from one fragment to the next. Every slowdown must divide it.
-        hidden: The share of an all-reduce that the sync delay should cover.
-    """
-
-    arm: Arm
-    fragments: int
-    turn: int
-    hidden: float
-
-    @property
-    def all_reduce_steps(self) -> float:
-        """The time of a fragment's ring all-reduce, at the link's full rate and without latency or CPU time."""
-        islands = len(self.arm.slowdowns)
-        return self.arm.link.model_steps / self.fragments * 2 * (islands - 1) / islands
-
-    @property
-    def turn_steps(self) -> float:
-        """The time of a turn, with the wait for the part of the all-reduce that the shortest delay leaves."""
-        covered = min(self.delay(island) * slowdown for island, slowdown in enumerate(self.arm.slowdowns))
-        return self.turn + max(0.0, self.all_reduce_steps - covered)
-
-    def own_turn(self, island: int) -> int:
-        return round(self.turn / self.arm.slowdowns[island])
-
-    def delay(self, island: int) -> int:
-        """Return the island's sync delay. TorchFT allows only one fragment in flight."""
-        wanted = math.ceil(self.hidden * self.all_reduce_steps / self.arm.slowdowns[island])
-        return min(wanted, self.own_turn(island) - 1)
 
 
 @dataclass(frozen=True)
@@ -175,30 +147,13 @@ class Run:
     def batches_per_step(self) -> int:
         return self.settings.get(BATCHES, 1)
 
-    @property
-    def schedule(self) -> TorchFTSchedule:
-        return TorchFTSchedule(self.arm, *(self.settings[key] for key in ("fragments", "turn", "hidden")))
-
-    @property
-    def turns(self) -> int:
-        """The turns for which TorchFT has time."""
-        return round(self.steps / self.schedule.turn_steps)
-
     def island_settings(self, island: int) -> Settings:
         """Return the TOML keys that an island adds to the model's file."""
         steps = self.steps // self.batches_per_step
         if self.arm.method == "ours":
             method = DECOUPLED
-        elif self.arm.method == "torchft":
-            own_turn = self.schedule.own_turn(island)
-            steps = self.turns * own_turn
-            method = {
-                "semi_sync.fragments": self.schedule.fragments,
-                SYNC_EVERY: self.schedule.fragments * own_turn,
-                "semi_sync.overlap": self.schedule.delay(island),
-                "semi_sync.mix_alpha": self.settings["alpha"],
-                "transport.kind": "gloo",
-            }
+        elif self.arm.method == "equal":
+            method = {"semi_sync.method": "diloco"}
         elif OUTER_RATE in self.settings:
             method = {
                 "semi_sync.method": "diloco",

@@ -4,12 +4,13 @@ import itertools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from benchmarks.speed_up.arms import RATE, Arm, Run
+from benchmarks.speed_up.arms import Arm, Model, Run
 from benchmarks.speed_up.results import VIRTUAL, Outcome, Results
-from benchmarks.speed_up.search import SEARCHES, Point, climb
+from benchmarks.speed_up.search import SEARCHES, Point, Search, climb
 from torchtitan_diloco.errors import UserError
 
 TUNING_SEED = 0
@@ -40,55 +41,58 @@ def time_for(loss: float, shorter: EndPoint, longer: EndPoint) -> float:
     return shorter.time * math.pow(longer.time / shorter.time, share)
 
 
+def virtual_results(path: Path, model: Model, *, trains: bool) -> Results:
+    """Open a file of results. With ``trains``, the virtual clock adds the runs that it lacks. Raises UserError."""
+    if not trains:
+        return Results(path, {})
+    from benchmarks.speed_up import virtual  # imports TorchTitan, which takes seconds
+
+    virtual.prepare(model)
+    return Results(path, {VIRTUAL: virtual.train})
+
+
 class Comparison:
     """Derives every figure from ``results``, which trains the runs that it lacks. The methods raise its NotRun."""
 
-    def __init__(self, results: Results) -> None:
+    def __init__(self, results: Results, searches: Mapping[Arm, Search] = SEARCHES) -> None:
         self._results = results
+        self._searches = searches
 
     def search(self, arm: Arm) -> tuple[Point, int]:
         """Return the arm's best settings and the number of trials."""
-        search = SEARCHES[arm]
+        search = self._searches[arm]
         inherited = self.search(search.after)[0] if search.after else {}
         starts = [inherited | start for start in search.starts]
-        return self._climb(arm, search.steps, starts, search.ladders) if search.trials else (starts[0], 0)
+        if not search.trials:
+            return starts[0], 0
 
-    def settings(self, arm: Arm, steps: int) -> Point:
-        """Return the result of the search, with the best inner rate for this length if the arm searches that."""
-        best = self.search(arm)[0]
-        rates = SEARCHES[arm].rates
-        return self._climb(arm, steps, [best], {RATE: rates})[0] if rates else best
-
-    def _climb(self, arm: Arm, steps: int, starts: Sequence[Point], ladders: Mapping) -> tuple[Point, int]:
         def loss(point: Point) -> float:
-            return self._results.outcome(VIRTUAL, Run(arm, steps, TUNING_SEED, point))["loss"]
+            return self._results.outcome(VIRTUAL, Run(arm, search.steps, TUNING_SEED, point))["loss"]
 
-        return climb(starts, ladders, SEARCHES[arm].trials, loss, SEARCHES[arm].margin)
+        return climb(starts, search.ladders, search.trials, loss, search.margin)
 
-    def outcomes(self, engine: str, arm: Arm, steps: int, seeds: Sequence[int] = SEEDS) -> list[Outcome]:
+    def outcomes(self, arm: Arm, steps: int, seeds: Sequence[int] = SEEDS) -> list[Outcome]:
         """Return one for each seed. The tuning has seen none of them."""
-        settings = self.settings(arm, steps)
-        return [self._results.outcome(engine, Run(arm, steps, seed, settings)) for seed in seeds]
+        settings = self.search(arm)[0]
+        return [self._results.outcome(VIRTUAL, Run(arm, steps, seed, settings)) for seed in seeds]
 
-    def end_point(self, engine: str, arm: Arm, steps: int, seeds: Sequence[int] = SEEDS) -> EndPoint:
+    def end_point(self, arm: Arm, steps: int, seeds: Sequence[int] = SEEDS) -> EndPoint:
         """Return the mean over the seeds."""
-        outcomes = self.outcomes(engine, arm, steps, seeds)
+        outcomes = self.outcomes(arm, steps, seeds)
         return EndPoint(fmean(each["time"] for each in outcomes), fmean(each["loss"] for each in outcomes))
 
-    def bracket(
-        self, engine: str, fleet: Arm, steps: int, baseline: Arm, seeds: Sequence[int] = SEEDS
-    ) -> tuple[int, int]:
+    def bracket(self, fleet: Arm, steps: int, baseline: Arm, seeds: Sequence[int] = SEEDS) -> tuple[int, int]:
         """Return the neighbouring lengths between which the baseline's mean loss passes the fleet's. Raises UserError."""
 
         def loss(length: int) -> float:
-            return self.end_point(engine, baseline, length, seeds).loss
+            return self.end_point(baseline, length, seeds).loss
 
-        target = self.end_point(engine, fleet, steps, seeds).loss
-        if (engine, seeds) == (VIRTUAL, SEEDS):
+        target = self.end_point(fleet, steps, seeds).loss
+        if seeds == SEEDS:
             guess = steps * math.sqrt(fleet.compute / baseline.compute)
             shorter = max(length for length in LENGTHS[:-1] if length <= guess)
         else:
-            shorter = self.bracket(VIRTUAL, fleet, steps, baseline)[0]
+            shorter = self.bracket(fleet, steps, baseline)[0]
         pairs = list(itertools.pairwise(LENGTHS))
         index = LENGTHS.index(shorter)
         while index > 0 and loss(pairs[index][0]) < target:
@@ -100,13 +104,13 @@ class Comparison:
             raise UserError(f"{baseline.name}: no two lengths of {LENGTHS} enclose the loss {target:.3f}")
         return shorter, longer
 
-    def ratio(self, engine: str, fleet: Arm, steps: int, baseline: Arm) -> Ratio:
+    def ratio(self, fleet: Arm, steps: int, baseline: Arm) -> Ratio:
         """Return how many times as long as the fleet the baseline needs for the fleet's final loss."""
 
         def over(seeds: Sequence[int]) -> float:
-            own = self.end_point(engine, fleet, steps, seeds)
-            lengths = self.bracket(engine, fleet, steps, baseline, seeds)
-            shorter, longer = (self.end_point(engine, baseline, length, seeds) for length in lengths)
+            own = self.end_point(fleet, steps, seeds)
+            lengths = self.bracket(fleet, steps, baseline, seeds)
+            shorter, longer = (self.end_point(baseline, length, seeds) for length in lengths)
             return time_for(own.loss, shorter, longer) / own.time
 
         return Ratio(over(SEEDS), tuple(over([seed]) for seed in SEEDS))

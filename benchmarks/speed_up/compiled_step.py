@@ -1,5 +1,6 @@
 """The loss and gradients of TorchTitan's Llama, written so that they compile to quick code for a CPU.
 
+The model must have neither tied embeddings nor grouped queries.
 Shape suffixes: B samples, L positions, T = B * L, D width, N heads, H head size.
 """
 
@@ -12,9 +13,11 @@ import torch.nn.functional as F
 from torch.fx.experimental.proxy_tensor import make_fx
 
 from benchmarks.speed_up.arms import Model
-from benchmarks.speed_up.workloads import Weights, initial, workload
+from benchmarks.speed_up.workloads import Weights, held_out, initial, titan_model
 from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.island.bfloat16 import cpu_has_bfloat16
+from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.shape import shape_of
 
 HIDDEN = -1e30
 """The attention score of a position that another may not see."""
@@ -31,11 +34,18 @@ class Forward:
     causal_mask: torch.Tensor
 
     @classmethod
+    @cache
     def of(cls, model: Model, dtype: torch.dtype) -> "Forward":
-        length = workload(model).config({}).training.seq_len
-        llama = initial(model, 0)
-        cos, sin = llama.rotations[:length].movedim(-1, 0).contiguous()
-        return cls(llama.shape, dtype, cos.clone(), sin.clone(), torch.full((length, length), HIDDEN).triu(1))
+        config = model.config({})
+        length = config.training.seq_len
+        # RoPE depends on distances only, so the positions need not restart with each document.
+        rotations = next(buffer for buffer in titan_model(config, 0).buffers() if buffer.is_complex())[
+            :length
+        ]
+        cos = rotations.real.contiguous()  # torch.compile has no kernels for complex numbers
+        sin = rotations.imag.contiguous()
+        causal_mask = torch.full((length, length), HIDDEN).triu(1)
+        return cls(shape_of(run_model(config).model), dtype, cos, sin, causal_mask)
 
     def loss(self, weights: Weights, batch: torch.Tensor) -> torch.Tensor:
         """Return the mean cross-entropy. ``batch`` [B, 3, L] holds inputs, positions and labels."""
@@ -82,9 +92,16 @@ class Forward:
         return out_BNLH.transpose(1, 2).reshape(-1, N * H)
 
 
+@torch.no_grad()
+def held_out_loss(model: Model, weights: Weights) -> float:
+    """Return the loss by which every arm is scored, in float32."""
+    forward = Forward.of(model, torch.float32)
+    return torch.stack([forward.loss(weights, part) for part in held_out(model).split(32)]).mean().item()
+
+
 def precision(model: Model) -> str:
     """Return the model's mixed precision, or float32 on a CPU that has no instructions for bfloat16."""
-    return workload(model).config({}).training.mixed_precision_param if cpu_has_bfloat16() else "float32"
+    return model.config({}).training.mixed_precision_param if cpu_has_bfloat16() else "float32"
 
 
 @cache
@@ -92,9 +109,9 @@ def compiled_step(
     model: Model, batches: int
 ) -> Callable[[Weights, torch.Tensor], tuple[Weights, torch.Tensor]]:
     """Return a function from the weights and that many concatenated ``batches`` to the clipped gradients and the loss."""
-    training = workload(model).config({}).training
+    training = model.config({}).training
     forward = Forward.of(model, getattr(torch, precision(model)))
-    example = {name: stack[0].detach() for name, stack in initial(model, 0).stacked.items()}
+    example = initial(model, 0)
 
     def clipped(batch: torch.Tensor, *tensors: torch.Tensor) -> tuple[torch.Tensor, ...]:
         weights = dict(zip(example, tensors, strict=True))

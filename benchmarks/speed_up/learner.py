@@ -6,31 +6,32 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
-from benchmarks.quality_study.inner_loop import parameter_groups
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.compiled_step import compiled_step
-from benchmarks.speed_up.workloads import Weights, initial, workload
+from benchmarks.speed_up.workloads import Weights, initial, schedule
 from harness.character_model import fast_products, register
 from harness.sites import Site
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.island.muon import split_group
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
 
 
 class Learner:
-    """The model and optimizers of one island, and the guard's ``Losses``. All islands draw from the same ``batches``.
+    """The model and optimizers of one island, and the guard's ``Losses``.
 
     Attributes:
-        site: The site that runs the island, if it has one of our outer loops.
+        site: The site that runs the island, if it has a hub.
     """
 
     def __init__(self, run: Run, island: int, batches: Iterator[torch.Tensor]) -> None:
         model = run.arm.model
-        self.config = workload(model).config(run.island_settings(island))
+        self.config = model.config(run.island_settings(island))
         self.site: Site | None = None
-        stacks = initial(model, run.seed).stacked
-        self.weights = {name: nn.Parameter(stack[0].detach().clone()) for name, stack in stacks.items()}
+        self.weights = {
+            name: nn.Parameter(tensor.clone()) for name, tensor in initial(model, run.seed).items()
+        }
         module = nn.Module()
         for name, parameter in self.weights.items():
             register(module, name, parameter)
@@ -38,7 +39,7 @@ class Learner:
         self._batches = batches
         self._batches_per_step = run.batches_per_step
         self._step = compiled_step(model, run.batches_per_step)
-        self._schedule = workload(model).schedule(self.config)
+        self._schedule = schedule(self.config)
         self._latest: deque[torch.Tensor] = deque(maxlen=COMPARED_STEPS)
         self._losses_and_rates: list[tuple[float, float]] = []
 
@@ -81,6 +82,17 @@ class Learner:
 
 
 def _optimizers(config: RunConfig, weights: Weights) -> list[torch.optim.Optimizer]:
-    groups = parameter_groups(config, weights, is_stacked=False)
+    """Return AdamW, and Muon if the run has it, with the trainer's parameter groups."""
+    options = config.optimizer
+    group = {
+        "params": list(weights.values()),
+        "param_names": list(weights),
+        "lr": options.lr,
+        "betas": (options.beta1, options.beta2),
+        "eps": options.eps,
+        "weight_decay": options.weight_decay,
+    }
+    dimensions = {name: weight.ndim for name, weight in weights.items()}
+    groups = split_group(group, dimensions) if options.name == "Muon" else {"AdamW": group}
     adamw = torch.optim.AdamW([groups["AdamW"]], fused=True)
     return [adamw, torch.optim.Muon([groups["Muon"]])] if "Muon" in groups else [adamw]

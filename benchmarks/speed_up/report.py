@@ -8,7 +8,7 @@ from statistics import fmean
 from benchmarks.speed_up import arms
 from benchmarks.speed_up.arms import STEPS, Arm
 from benchmarks.speed_up.comparison import Comparison
-from benchmarks.speed_up.results import REAL, VIRTUAL, NotRun, Outcome
+from benchmarks.speed_up.results import NotRun, Outcome
 from benchmarks.speed_up.search import Point
 
 CASES = [
@@ -41,6 +41,10 @@ def printed(*tables: Iterable[str]) -> str:
     return "\n\n".join(blocks)
 
 
+def mean_and_range(values: Sequence[float], spec: str = ".3f") -> str:
+    return f"{fmean(values):{spec}} ({min(values):{spec}} to {max(values):{spec}})"
+
+
 def deltas_per_slot(outcomes: Iterable[Outcome]) -> float:
     slots = sum((Counter(outcome["slots_by_deltas"]) for outcome in outcomes), Counter())
     return sum(int(deltas) * count for deltas, count in slots.items()) / slots.total()
@@ -51,13 +55,13 @@ def table(comparison: Comparison, cases: Sequence[Arm]) -> Iterator[str]:
     yield from header("Islands", "Compute", "Held-out loss", "Speed-up", "Deltas per slot", "Lost tokens")
     for fleet in cases:
         with suppress(NotRun):
-            outcomes = comparison.outcomes(VIRTUAL, fleet, STEPS)
+            outcomes = comparison.outcomes(fleet, STEPS)
             lost = sum(sum(outcome["lost"].values()) for outcome in outcomes)
             yield row(
                 fleet.name,
                 f"{fleet.compute:.2f}",
-                f"{comparison.end_point(VIRTUAL, fleet, STEPS).loss:.3f}",
-                comparison.ratio(VIRTUAL, fleet, STEPS, arms.MUON_ALONE),
+                f"{comparison.end_point(fleet, STEPS).loss:.3f}",
+                comparison.ratio(fleet, STEPS, arms.MUON_ALONE),
                 f"{deltas_per_slot(outcomes):.2f}",
                 f"{lost / sum(outcome['trained'] for outcome in outcomes):.2%}",
             )
@@ -67,22 +71,12 @@ def optimizer_table(comparison: Comparison) -> Iterator[str]:
     """Yield each inner optimizer's held-out losses after the same time, if its runs exist or can be trained."""
 
     def loss(arm: Arm) -> str:
-        losses = [outcome["loss"] for outcome in comparison.outcomes(VIRTUAL, arm, STEPS)]
-        return f"{fmean(losses):.3f} ({min(losses):.3f} to {max(losses):.3f})"
+        return mean_and_range([outcome["loss"] for outcome in comparison.outcomes(arm, STEPS)])
 
     yield from header("Inner optimizer", "Loss of the fastest island alone", "Loss at the recipe's speeds")
     for name, (alone, fleet) in OPTIMIZERS.items():
         with suppress(NotRun):
             yield row(name, loss(alone), loss(fleet))
-
-
-def torchft_table(comparison: Comparison) -> Iterator[str]:
-    """Yield the comparison with the idealized TorchFT, if its runs exist or can be trained."""
-    yield from header("Held-out loss", "TorchFT's time over ours", "If neither pays for its overhead")
-    with suppress(NotRun):
-        ours = comparison.end_point(REAL, arms.SMALL_FLEET, STEPS)
-        ratio = comparison.ratio(REAL, arms.SMALL_FLEET, STEPS, arms.TORCHFT)
-        yield row(f"{ours.loss:.3f}", ratio, f"{ratio.mean * ours.time / STEPS:.2f}")
 
 
 def settings_table(tuned: Iterable[Arm], search: Callable[[Arm], tuple[Point, int]]) -> Iterator[str]:

@@ -29,7 +29,6 @@ class Search:
     Attributes:
         steps: The length of a trial.
         after: The arm whose best settings fill in what the ``starts`` lack.
-        rates: The inner rates to search again at each length, if any.
     """
 
     starts: Sequence[Point] = ({},)
@@ -37,7 +36,6 @@ class Search:
     trials: int = 0
     steps: int = STEPS // 2
     after: Arm | None = None
-    rates: Sequence[float] = ()
     margin: float = 0.0
 
 
@@ -66,19 +64,6 @@ BATCH_SEARCH = Search(trials=2, margin=0.005)
 
 The margin is about the range of the seeds' losses.
 """
-SMALL_RATES = (0.002, 0.0028, 0.004, 0.0056, 0.008, 0.011, 0.016)
-TORCHFT_START = {RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.7}
-TORCHFT_START |= {"fragments": 20, "turn": 6, "hidden": 1.0, "alpha": 0.5}
-TORCHFT_LADDERS = {
-    "turn": (6, 12, 18, 30),
-    MOMENTUM: OUTER_LADDERS[MOMENTUM],
-    RATE: SMALL_RATES,
-    OUTER_RATE: OUTER_LADDERS[OUTER_RATE],
-    "alpha": (0.0, 0.25, 0.5, 0.75),
-    "fragments": (5, 10, 20, 40),
-    "hidden": (0.0, 0.5, 1.0),
-}
-"""`TorchFTSchedule` explains the keys without a dot."""
 
 SEARCHES = {
     arms.FLEET: Search([START], LADDERS, trials=12),
@@ -105,10 +90,6 @@ SEARCHES = {
     ),
     arms.RECIPE_STEP_FLEET: Search([OUTER_STEP], after=arms.MUON_FLEET),
     arms.FREE_LINK_FLEET: Search([{"semi_sync.codec.wire": "fp32"}], after=arms.MUON_FLEET),
-    arms.SMALL_FLEET: Search(
-        [{RATE: 0.0056} | OUTER_STEP], {RATE: SMALL_RATES} | OUTER_LADDERS, trials=20, steps=STEPS
-    ),
-    arms.TORCHFT: Search([TORCHFT_START], TORCHFT_LADDERS, trials=20, steps=8460, rates=SMALL_RATES),
 }
 
 

@@ -1,41 +1,57 @@
-"""Run an arm on the virtual clock: the production hub and islands, or TorchFT's own DiLoCo class."""
+"""Run an arm on the virtual clock, with the production hub and islands."""
 
-import math
+import gc
+import logging
 import tempfile
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import torch
-from torchft.local_sgd import DiLoCo
 
-from benchmarks.speed_up.arms import Run
-from benchmarks.speed_up.compiled_step import precision
+from benchmarks.speed_up.arms import Model, Run
+from benchmarks.speed_up.compiled_step import held_out_loss, precision
+from benchmarks.speed_up.corpus import prepare_corpus
 from benchmarks.speed_up.learner import Learner
 from benchmarks.speed_up.results import Outcome
-from benchmarks.speed_up.torchft_fragments import anchors, row_fragments
-from benchmarks.speed_up.workloads import Weights, batches, held_out_loss
+from benchmarks.speed_up.workloads import Weights, batches
 from harness.events import events
-from harness.sites import Site, virtual_network
-from harness.virtual_clock import VirtualClock
+from harness.sites import Site, setup_of, virtual_network
 from harness.virtual_network import Route
 from torchtitan_diloco.config.schema.diloco import IslandConfig
-from torchtitan_diloco.observe.tokens import total
+from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
+from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.net.inbox import Inbox
+from torchtitan_diloco.observe.tokens import TokenCounts, total
+from torchtitan_diloco.semi_sync import make_method
 
 LEASE_STEPS = 30.0
 """The hub's heartbeat timeout. No island fails, so a long one only saves the work of simulating heartbeats."""
 
 
+def prepare(model: Model) -> None:
+    """Set this process up for `train`, and write the model's corpus. Raises UserError."""
+    logging.disable(logging.WARNING)
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    prepare_corpus(model)
+    gc.freeze()  # so that no collection scans the imported modules
+
+
 def train(run: Run) -> Outcome:
     """Return the run's final held-out ``loss``, its ``time`` in batches of the fastest island, and its counts."""
     model = run.arm.model
-    unread = iter(batches(model, run.seed))
-    learners = [Learner(run, island, unread) for island in range(len(run.arm.slowdowns))]
-    if run.arm.method == "torchft":
-        weights, outcome = _with_torchft(run, learners)
+    islands = len(run.arm.slowdowns)
+    data = batches(model, run.seed)
+    if run.arm.method == "equal":
+        unread = [iter(data[island::islands]) for island in range(islands)]
+    else:
+        unread = [iter(data)] * islands  # whichever island is ready takes the next batch
+    learners = [Learner(run, island, unread[island]) for island in range(islands)]
+    if learners[0].config.semi_sync.traits.gossip:
+        weights, outcome = _with_gossip(learners)
     elif learners[0].config.semi_sync.traits.standalone:
         for step in range(1, learners[0].config.training.steps + 1):
             learners[0].train(step)
@@ -52,7 +68,7 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
     sites = []
     with virtual_network(LEASE_STEPS) as network, tempfile.TemporaryDirectory() as folder:
         one_way = 0.0  # a lone island's hub is at its own site
-        if run.arm.method == "ours":
+        if run.arm.method != "alone":
             network.hub_link_s = link.hub_steps
             one_way = link.exchange_steps / 2 - link.hub_steps
         for island, learner in enumerate(learners):
@@ -90,79 +106,26 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
     }
 
 
-class AllReduce:
-    """Averages one tensor of each island. It ends ``duration`` after the last has arrived."""
+def _with_gossip(learners: Sequence[Learner]) -> tuple[Weights, Outcome]:
+    """Return the final average and the counts. Gossip needs real threads, so the run has no virtual time."""
+    mailbox = partial(MemoryMailbox, Inbox())
 
-    def __init__(self, clock: VirtualClock, islands: int, duration: float) -> None:
-        self._clock = clock
-        self._islands = islands
-        self._duration = duration
-        self._tensors: list[torch.Tensor] = []
-        self._end = math.inf
+    def run_island(island: int, learner: Learner) -> TokenCounts:
+        steps = learner.config.training.steps
+        # Gossip sends messages per top-level module. Nesting the model saves most of them and changes no result.
+        replica = Replica([torch.nn.Sequential(*learner.replica.model_parts)], learner.replica.optimizers)
+        setup = setup_of(
+            learner.config.semi_sync, steps, island, replica, None, make_transport=None, make_mailbox=mailbox
+        )
+        method = make_method(setup)
+        try:
+            method.join(0)
+            for step in range(1, steps + 1):
+                method.after_inner_step(step, learner.train(step))
+        finally:
+            method.leave("done")
+        return method.token_account.counts()
 
-    def add(self, tensor: torch.Tensor) -> "AllReduce":
-        self._tensors.append(tensor)
-        if len(self._tensors) == self._islands:
-            mean = torch.stack(self._tensors).mean(0)
-            while self._tensors:
-                self._tensors.pop().copy_(mean)
-            self._end = self._clock.now + self._duration
-        return self
-
-    def wait(self) -> None:
-        if self._end == math.inf:
-            self._clock.sleep(math.inf, lambda: self._end < math.inf)
-        if self._clock.now < self._end:
-            self._clock.sleep(self._end - self._clock.now)
-
-
-def _manager(all_reduces: dict[int, AllReduce]) -> Any:
-    """Return what TorchFT's DiLoCo needs of a Manager in a run without failures."""
-    counts = {"step": 0, "all_reduce": 0}
-
-    def allreduce(tensor: torch.Tensor, should_quantize: bool) -> AllReduce:
-        counts["all_reduce"] += 1
-        return all_reduces[counts["all_reduce"]].add(tensor)
-
-    def should_commit() -> bool:
-        counts["step"] += 1
-        return True
-
-    unused = "register_state_dict_fn", "allow_state_dict_read", "disallow_state_dict_read", "start_quorum"
-    return SimpleNamespace(
-        _use_async_quorum=False,
-        allreduce=allreduce,
-        should_commit=should_commit,
-        current_step=lambda: counts["step"],
-        **dict.fromkeys(unused, lambda *_: None),
-    )
-
-
-def _with_torchft(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcome]:
-    """Return TorchFT's final global parameters, and its time."""
-    clock = VirtualClock(lambda: None)
-    all_reduces = defaultdict(partial(AllReduce, clock, len(learners), run.schedule.all_reduce_steps))
-    results = []
-
-    def run_island(learner: Learner, slowdown: float) -> None:
-        sync = learner.config.semi_sync
-        fragments = row_fragments(learner.weights, sync.fragments)
-        outer = [
-            torch.optim.SGD(
-                each.parameters(), sync.outer.lr, sync.outer.momentum, nesterov=sync.outer.momentum > 0
-            )
-            for each in fragments
-        ]
-        options = {"fragment_sync_delay": sync.overlap, "fragment_update_alpha": sync.mix_alpha}
-        with DiLoCo(
-            _manager(all_reduces), fragments, learner.replica.optimizers[0], outer, sync.sync_every, **options
-        ) as diloco:
-            for step in range(1, learner.config.training.steps + 1):
-                clock.sleep(slowdown)
-                learner.train(step)
-        results.append(anchors(learner.weights, diloco._fragments))
-
-    for learner, slowdown in zip(learners, run.arm.slowdowns, strict=True):
-        clock.spawn(partial(run_island, learner, slowdown))
-    clock.run(10 * run.steps, lambda: len(results) == len(learners))
-    return results[0], {"time": clock.now}
+    with ThreadPoolExecutor(len(learners)) as pool:
+        tokens = total(list(pool.map(run_island, range(len(learners)), learners)))
+    return learners[0].weights, {"trained": tokens.trained, "merged": tokens.merged, "lost": tokens.lost}

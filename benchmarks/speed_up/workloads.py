@@ -1,69 +1,68 @@
-"""The text, initial weights and held-out loss of each model, which all arms and both engines share."""
+"""The batches, initial weights and schedule of each model, which all arms share."""
 
-import gzip
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache
-from pathlib import Path
 
+import numpy as np
 import torch
 
-from benchmarks.quality_study.llama import Llama, LlamaReplicas
 from benchmarks.speed_up.arms import Model
-from benchmarks.study import corpus
-from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.data.reading.held_out import split
+from torchtitan_diloco.data.reading.samples import Samples, open_samples
+from torchtitan_diloco.island.parameters import canonical_tensors
+from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.api import LRSchedulersContainer
+from torchtitan_diloco.titan.scoring import Scorer
+from torchtitan_diloco.titan.sections import from_section
 
 Weights = Mapping[str, torch.Tensor]
 """Parameters by canonical name."""
 
 
-def workload(model: Model) -> Llama:
-    return Llama(model.path, held_out_sequences=model.held_out_sequences)
+def titan_model(config: RunConfig, seed: int) -> torch.nn.Module:
+    """Build and initialize the trainer's model."""
+    cpu.install()
+    torch.manual_seed(seed)
+    return Scorer(config, [])._model.cpu()
 
 
-def prepare_corpus(model: Model) -> None:
-    """Write the tokenizer and the corpus that the model's file names, unless they exist. Raises UserError."""
-    config = workload(model).config({})
-    tokenizer = Path(config.model.hf_assets_path)
-    prepared = Path(config.data.sources[0].path)
-    if prepared.exists():
-        return
-    documents = corpus.documents(b"".join(map(_dictionary, model.dictionaries)), model.documents)
-    tokenizer.mkdir(parents=True, exist_ok=True)
-    text = prepared.with_name("text.txt")
-    text.write_bytes(b"\n\n".join(documents))
-    corpus.write_subword_tokenizer(tokenizer, text, config.model.vocab_size)
-    prepare([text], str(tokenizer), config.training.seq_len, prepared)
+@cache
+def initial(model: Model, seed: int) -> Weights:
+    llama = titan_model(model.config({}), seed)
+    return {name: tensor.detach() for name, tensor in canonical_tensors([llama])}
 
 
-def _dictionary(name: str) -> bytes:
-    path = corpus.GCIDE.with_name(f"{name}.dict.dz")
-    if not path.exists():
-        raise UserError(f"{path} is missing; install Debian's dict-{name}")
-    return gzip.decompress(path.read_bytes())
+def schedule(config: RunConfig) -> Callable[[int], float]:
+    """Return the trainer's factor of the inner learning rate as a function of the step, counted from 1."""
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    section = from_section(LRSchedulersContainer.Config, config.lr_scheduler)
+    (scheduler,) = section.build(optimizers=[optimizer], training_steps=config.training.steps).schedulers
+    return lambda step: scheduler.lr_lambdas[0](step - 1)
 
 
 @cache
 def batches(model: Model, seed: int) -> torch.Tensor:
     """Return the batches that the islands of a run divide among them. No sample occurs twice."""
-    config = workload(model).config({"training.steps": model.batches, "semi_sync.num_islands": 1})
-    return workload(model).batches(config, seed).short()
+    samples, _ = _samples(model)
+    count = model.batches * model.config({}).training.local_batch_size
+    ids = np.random.default_rng(seed).choice(len(samples), count, replace=False)
+    return _read(samples, ids).unflatten(0, (model.batches, -1)).short()
 
 
 @cache
-def initial(model: Model, seed: int) -> LlamaReplicas:
-    replicas = workload(model).replicas(workload(model).config({}), 1, seed)
-    assert isinstance(replicas, LlamaReplicas)
-    return replicas
+def held_out(model: Model) -> torch.Tensor:
+    _, samples = _samples(model)
+    return _read(samples, np.random.default_rng(0).permutation(len(samples))[: model.held_out_sequences])
 
 
-@cache
-def _held_out(model: Model) -> torch.Tensor:
-    return workload(model).held_out(workload(model).config({}))
+def _samples(model: Model) -> tuple[Samples, Samples]:
+    """Return the samples for training, and the held-out ones."""
+    config = model.config({})
+    samples = open_samples(config.data.sources[0], config.model.hf_assets_path, config.training.seq_len)
+    return split(samples, config.data.held_out)
 
 
-@torch.no_grad()
-def held_out_loss(model: Model, weights: Weights) -> float:
-    """Return the loss by which every arm is scored, in float32."""
-    replicas = initial(model, 0).with_weights({name: tensor[None] for name, tensor in weights.items()})
-    return torch.stack([replicas.losses(part[None]) for part in _held_out(model).split(32)]).mean().item()
+def _read(samples: Samples, ids: np.ndarray) -> torch.Tensor:
+    """Return [samples, 3, positions]: the inputs, positions and labels."""
+    return torch.from_numpy(np.stack(samples.read(ids), axis=1))

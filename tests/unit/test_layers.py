@@ -1,6 +1,7 @@
 """Imports go downwards only and form no cycle, outer/ stays pure, and commands start without torch."""
 
 import ast
+import re
 import sys
 import tomllib
 from dataclasses import dataclass
@@ -239,6 +240,12 @@ def test_packages_whose_private_state_the_hub_uses_are_capped_at_the_tested_vers
 )
 def test_shared_code_does_not_import_its_users(folder, user):
     assert [p.name for p in (ROOT.parent / folder).rglob("*.py") if f"from {user}" in p.read_text()] == []
+
+
+def test_only_the_tests_of_published_figures_import_the_benchmarks():
+    importing = re.compile(r"^ *(from|import) benchmarks\b", re.M)
+    others = [path for path in (ROOT.parent / "tests").rglob("*.py") if path.parent.name != "figures"]
+    assert [path.name for path in others if importing.search(path.read_text())] == []
 
 
 def test_simulated_code_takes_time_and_threads_from_the_runtime():

@@ -1,7 +1,7 @@
 """The hub's work in one sync interval. The disk's speed is not modelled; `preflight --hub` measures it.
 
-The constants are fitted to ``benchmarks.hub_recipe`` with int4 and RDA, at 144M and 577M parameters. The values for other
-codecs are rough.
+The constants are fitted to ``benchmarks.hub_cost_per_parameter`` with int4 and RDA, at 144M and 577M parameters.
+The values for other codecs are rough.
 """
 
 from typing import NamedTuple

@@ -56,12 +56,12 @@ def train(options: argparse.Namespace) -> None:
     if os.geteuid():
         raise UserError("network namespaces need root; run this with sudo")
     os.environ["OMP_NUM_THREADS"] = "1"
-    from benchmarks.speed_up import workloads
+    from benchmarks.speed_up import corpus
     from benchmarks.speed_up.campaign import scheduler
 
     logging.disable(logging.WARNING)
     results = Results(options.results, {REAL: partial(scheduler.train, keep=options.keep)})
-    workloads.prepare_corpus(SMALL)
+    corpus.prepare_corpus(SMALL)
     for name in options.arms or ARMS:
         comparison.outcomes(results, ARMS[name])
 

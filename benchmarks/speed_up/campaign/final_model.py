@@ -7,10 +7,9 @@ from typing import Any, NamedTuple
 
 import torch.distributed.checkpoint as dcp
 
-from benchmarks.quality_study.llama import titan_model
 from benchmarks.speed_up.campaign.arms import STEP_TOKENS
 from benchmarks.speed_up.programs import own_weights
-from benchmarks.speed_up.workloads import Weights
+from benchmarks.speed_up.workloads import Weights, titan_model
 from harness.events import events
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.export.checkpoints import newest, reading

@@ -21,7 +21,7 @@ REQUEST = "snapshot-wanted"
 
 
 @dataclass
-class JobProbe(programs.Probe):
+class JobProbe:
     """Paces the steps, and saves the requested snapshots.
 
     A step that had to wait for a core shortens the next sleeps, so that steps take ``pace_s`` on average.
@@ -51,7 +51,7 @@ class JobProbe(programs.Probe):
 def our_job(words: list[str], probe: JobProbe) -> None:
     # A leaving island waits two seconds for its peers. That has no setting, and would be 24 minutes of the calendar.
     drain_delay.TOGETHER_S *= HOUR_S / 3600
-    programs.our_island(words, probe)
+    programs.our_island(words, probe.before_rest)
 
 
 def stock_job(words: list[str], probe: JobProbe) -> None:

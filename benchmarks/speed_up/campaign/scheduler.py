@@ -18,8 +18,8 @@ from benchmarks.speed_up import programs, real
 from benchmarks.speed_up.campaign import final_model, jobs
 from benchmarks.speed_up.campaign.arms import ALONE, HOUR_S, SAVE_EVERY, STOCK, Campaign
 from benchmarks.speed_up.comparison import SEEDS
+from benchmarks.speed_up.compiled_step import held_out_loss
 from benchmarks.speed_up.results import Outcome
-from benchmarks.speed_up.workloads import held_out_loss
 from harness.emulated_wan import Wan
 from harness.events import events
 from torchtitan_diloco.config.load import load_config

@@ -5,7 +5,7 @@ import pstats
 
 import pytest
 
-from benchmarks.hub_control import measure
+from harness.control_traffic import measure
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
-from benchmarks import device_counts
+from harness import device_counts
 from tests.helpers import checkpointed_island, tiny
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.island.group import IslandGroup

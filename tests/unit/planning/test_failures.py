@@ -1,21 +1,8 @@
 """The goodput simulator against closed forms and the paper."""
 
-import json
-import statistics
-
 import pytest
 
-from benchmarks.goodput_fit import PAPER
-from torchtitan_diloco.cli import plan
 from torchtitan_diloco.planning.failures import DAY_S, FailureModel, simulate
-
-
-def test_the_defaults_reproduce_the_papers_table(capsys):
-    plan.main(["goodput", "--json", "--days", "2"])
-    table = json.loads(capsys.readouterr().out)["table"]
-    assert list(table) == list(PAPER)
-    errors = [abs(a - b) for row in PAPER for a, b in zip(table[row], PAPER[row], strict=True)]
-    assert max(errors) <= 5 and statistics.mean(errors) <= 2
 
 
 def test_restarts_follow_the_renewal_formula():

@@ -1,18 +1,14 @@
 """`torchtitan-diloco plan`, from the command line to its figures."""
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from benchmarks.plan_accuracy import cases
 from harness.event_logs import EventLog
 from torchtitan_diloco.cli.plan import main
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.planning.link import parse_link
-from torchtitan_diloco.planning.timing import predict
 
 REPO = Path(__file__).parents[3]
 SMALL = str(REPO / "benchmarks/debugmodel.toml")
@@ -97,17 +93,6 @@ def test_the_recommendation_removes_the_bottleneck(plan, options, bottleneck):
         after["bottleneck"] == "compute"
         and after["utilization"] == before["recommendation"]["utilization"] >= 0.95
     )
-
-
-def test_diloco_predictions_are_within_a_tenth_of_the_measurements():
-    diloco = [
-        (run, scenario)
-        for run, scenario in cases()
-        if scenario.config.semi_sync.method in ("diloco", "decoupled")
-    ]
-    assert len(diloco) >= 4
-    for run, scenario in diloco:
-        assert predict(scenario).utilization == pytest.approx(run["utilization"], rel=0.1)
 
 
 def test_an_island_that_the_hub_mirrors_is_planned_with_a_spool(plan, tmp_path):
@@ -249,13 +234,6 @@ def test_a_layout_that_the_tracker_has_not_confirmed_is_not_said_to_fit(plan, ki
     )
     assert {island["fits_gpu"] for island in result["islands"]} == {None}
     assert f"GPU memory may be underestimated with {kind} parallelism" in result["warnings"]
-
-
-@pytest.mark.slow
-def test_gpu_memory_agrees_with_the_memory_tracker():
-    command = [sys.executable, "-m", "benchmarks.gpu_memory", "--cases", "14b", "8b-full"]
-    lines = subprocess.check_output(command, cwd=REPO, text=True).splitlines()
-    assert [float(line.split()[-1]) for line in lines[-2:]] == pytest.approx([1, 1], abs=0.05)
 
 
 def test_the_corpus_and_a_rollback_count_against_the_quota_of_their_folders(plan):

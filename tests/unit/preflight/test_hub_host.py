@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.hub_recipe import RECIPE
+from harness.recipe_hub import RECIPE
 from torchtitan_diloco.cli.preflight import main
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub import speed

@@ -1,10 +1,10 @@
-"""Warnings about settings that raised the held-out loss in the quality study (docs/measurements.md)."""
+"""Warnings about settings that raised a small model's held-out loss (docs/measurements.md)."""
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Finding
 
 HARMFUL_MOMENTUM = ((5, 0.8), (20, 0.9))
-"""Pairs of a sync interval and the lowest outer momentum that was harmful at it, with both 2 and 8 islands."""
+"""Pairs of a sync interval and the lowest outer momentum that was harmful at it, with two islands."""
 
 STUDIED_LR = 0.7
 """The outer learning rate of those measurements."""

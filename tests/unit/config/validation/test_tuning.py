@@ -1,13 +1,8 @@
-"""``validate`` warns about high outer momentum where the quality study found it harmful."""
-
-import json
+"""``validate`` warns about high outer momentum where it raised a small model's loss."""
 
 import pytest
 
-from benchmarks.quality_study.momentum import ADVISED, LOW_RATES, METHODS, Case
-from benchmarks.quality_study.report import RESULTS, order
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.validation.tuning import HARMFUL_AT_LOW_LR, HARMFUL_MOMENTUM, STUDIED_LR
 
 
 @pytest.mark.parametrize(
@@ -40,21 +35,3 @@ def test_validate_warns_about_a_high_outer_rate_without_mix2(mix2, lr, warns, tm
     file.write_text(f'[model]\nname = "llama3"\n[semi_sync]\nnum_islands = 2\n{text}')
     assert dispatch(["validate", str(file)]) == 0
     assert ("note: semi_sync.outer.lr" in "".join(capsys.readouterr())) == warns
-
-
-def against_advised(case, outer):
-    arms = json.loads((RESULTS / "outer_momentum.json").read_text())["arms"]
-    return order(*(arms[case.arm(each).name]["losses"] for each in (outer, ADVISED)))
-
-
-@pytest.mark.parametrize("islands", [2, 8])
-@pytest.mark.parametrize("interval, momentum", HARMFUL_MOMENTUM)
-def test_the_committed_results_support_the_warning(islands, interval, momentum):
-    assert against_advised(Case("DiLoCo", islands, interval), (STUDIED_LR, momentum)) == "worse"
-
-
-@pytest.mark.parametrize("method", METHODS)
-@pytest.mark.parametrize("lr", [lr for lr, _ in LOW_RATES])
-def test_no_lower_rate_compensated_for_the_momentum(method, lr):
-    interval, momentum = HARMFUL_AT_LOW_LR
-    assert against_advised(Case(method, 2, interval), (lr, momentum)) == "worse"

@@ -1,1 +1,0 @@
-"""Compare training methods by held-out loss through the real trainer."""

@@ -1,0 +1,49 @@
+"""`plan` is as accurate as docs/measurements.md says."""
+
+import json
+import statistics
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.goodput_fit import PAPER
+from benchmarks.plan_accuracy import cases, scenario
+from harness.releases import REPO
+from torchtitan_diloco.cli import plan
+from torchtitan_diloco.planning.timing import predict
+
+
+def test_diloco_predictions_are_within_a_tenth_of_the_measurements():
+    diloco = [
+        (run, described)
+        for run, described in cases()
+        if described.config.semi_sync.method in ("diloco", "decoupled")
+    ]
+    assert len(diloco) >= 4
+    for run, described in diloco:
+        assert predict(described).utilization == pytest.approx(run["utilization"], rel=0.1)
+
+
+@pytest.mark.parametrize("rate_mbit, measured", [(5.18, 0.332), (10.36, 0.494), (10.36, 0.484)])
+def test_so_are_those_for_six_blocking_islands_that_each_have_one_uplink(rate_mbit, measured):
+    """The utilizations were recorded over gloo on an emulated network."""
+    settings = {"semi_sync.num_islands": 6, "semi_sync.sync_every": 1}
+    described = scenario({"rate_mbit": rate_mbit, "delay_ms": 5.0}, settings, step_s=6.0)
+    assert predict(replace(described, parameters=10**6)).utilization == pytest.approx(measured, rel=0.1)
+
+
+@pytest.mark.slow
+def test_gpu_memory_agrees_with_the_memory_tracker():
+    command = [sys.executable, "-m", "benchmarks.gpu_memory", "--cases", "14b", "8b-full"]
+    lines = subprocess.check_output(command, cwd=REPO, text=True).splitlines()
+    assert [float(line.split()[-1]) for line in lines[-2:]] == pytest.approx([1, 1], abs=0.05)
+
+
+def test_the_defaults_reproduce_the_papers_table(capsys):
+    plan.main(["goodput", "--json", "--days", "2"])
+    table = json.loads(capsys.readouterr().out)["table"]
+    assert list(table) == list(PAPER)
+    errors = [abs(a - b) for row in PAPER for a, b in zip(table[row], PAPER[row], strict=True)]
+    assert max(errors) <= 5 and statistics.mean(errors) <= 2

@@ -1,0 +1,181 @@
+"""The speed-up benchmark: its interpolation, its links, its engine and its published tables."""
+
+import math
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.method_loss import GOSSIP
+from benchmarks.speed_up import arms, report
+from benchmarks.speed_up.arms import ALONE, FLEET, RATE, STEPS, Run
+from benchmarks.speed_up.comparison import SEEDS, TUNING_SEED, Comparison
+from benchmarks.speed_up.results import PUBLISHED, VIRTUAL, Results
+from benchmarks.speed_up.search import SEARCHES, START
+from harness.releases import REPO
+from harness.settings import recipe_tables
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.planning.link import parse_link
+from torchtitan_diloco.planning.scenario import build_scenario
+from torchtitan_diloco.planning.timing import TCP_EFFICIENCY, predict
+from torchtitan_diloco.sweep.grid import flatten
+
+WORTH = {"ours": 1.9, "alone": 1.0}
+
+
+class Modelled:
+    """An engine whose loss falls with the logarithm of the time, and is lowest at a rate of 0.008."""
+
+    def __init__(self):
+        self.runs = []
+
+    def __call__(self, run):
+        self.runs.append(run)
+        mistuned = abs(math.log(run.settings[RATE] / 0.008))
+        loss = 9 - math.log(WORTH[run.arm.method] * run.steps) / 3 + mistuned
+        counts = {"slots_by_deltas": {"3": 3, "1": 1}, "trained": 200, "lost": {"stale": 1, "crash": 2}}
+        return {"loss": loss, "time": run.steps} | counts
+
+
+def test_the_ratio_is_interpolated_between_the_lengths_that_enclose_the_loss(tmp_path):
+    engine = Modelled()
+    comparison = Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: engine}))
+    ratio = comparison.ratio(FLEET, STEPS, ALONE)
+    assert [ratio.mean, *ratio.seeds] == pytest.approx([1.9] * 4)
+    shorter, longer = comparison.bracket(FLEET, STEPS, ALONE)
+    assert shorter < 1.9 * STEPS < longer
+    measured = [run for run in engine.runs if run.seed != TUNING_SEED]
+    assert {run.seed for run in measured} == set(SEEDS)
+    assert {run.settings[RATE] for run in measured} == {0.008}
+
+
+def test_a_ratio_is_never_extrapolated(tmp_path, monkeypatch):
+    monkeypatch.setitem(WORTH, "ours", 9.0)
+    with pytest.raises(UserError, match="enclose the loss"):
+        Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: Modelled()})).ratio(FLEET, STEPS, ALONE)
+
+
+def test_a_seed_far_from_the_mean_is_interpolated_between_its_own_lengths(tmp_path):
+    def engine(run):
+        worth = {1: 1.0, 3: 2.4}.get(run.seed, 1.9) if run.arm == FLEET else 1.0
+        return {"loss": 3 + 6000 / (worth * run.steps), "time": run.steps}  # not linear in the logarithm
+
+    ratio = Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: engine})).ratio(FLEET, STEPS, ALONE)
+    assert ratio.seeds == pytest.approx([1.0, 1.9, 2.4], rel=0.02)
+
+
+def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
+    path = tmp_path / "runs.jsonl"
+    trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [arms.MUON_FLEET]))
+    assert trained[-1].endswith("| 1.90 (1.90 to 1.90) | 2.50 | 1.50% |")
+    # The modelled search keeps the recipe's outer step, so that row has the same runs as the trained one.
+    cases = [case for case in report.CASES if case != arms.RECIPE_STEP_FLEET]
+    assert list(report.table(Comparison(Results(path, {})), cases)) == trained
+
+
+def test_only_settings_that_equal_the_files_share_a_stored_run(tmp_path):
+    assert load_config(arms.LARGE.path).config.optimizer.beta1 == arms.INNER_DEFAULTS[arms.INNER_MOMENTUM]
+    engine = Modelled()
+    results = Results(tmp_path / "runs.jsonl", {VIRTUAL: engine})
+    for added in ({}, arms.INNER_DEFAULTS, {arms.BATCHES: 2}):
+        results.outcome(VIRTUAL, Run(FLEET, STEPS, 1, START | added))
+    assert [run.island_settings(0)["training.steps"] for run in engine.runs] == [STEPS, STEPS // 2]
+
+
+def test_the_fleet_has_the_method_of_the_recipe():
+    recipe = dict(flatten(recipe_tables(arms.RECIPE)["semi_sync"], "semi_sync."))
+    fleet = arms.DECOUPLED | Comparison(Results(PUBLISHED, {})).search(arms.RECIPE_STEP_FLEET)[0]
+    assert recipe.keys() <= arms.DECOUPLED.keys()
+    config = load_config(arms.RECIPE).config
+    assert {key for key in arms.DECOUPLED if get(config, key) != fleet[key]} == set()
+
+
+def test_fragments_take_turns_on_the_hubs_link():
+    from harness.virtual_network import VirtualNetwork
+
+    network = VirtualNetwork(lease_s=30.0)
+    network.hub_link_s = 2.0
+    assert [network.queue_fragment(way) for way in ("up", "up", "down", "up")] == [2, 4, 2, 6]
+    network.clock.run(5)
+    assert [network.queue_fragment(way) for way in ("up", "down")] == [8, 7]
+
+
+def test_the_link_and_the_speeds_are_those_that_plan_predicts_for_the_recipe():
+    link = arms.SHARED_LINK
+    config = load_config(arms.RECIPE).with_model().config
+    scenario = build_scenario(config, [parse_link(link.wan)], near=arms.RECIPE)
+    step_s = min(island.pace.step_s for island in scenario.islands)
+    model_s = 4 * scenario.parameters / (parse_link(link.wan).rate * TCP_EFFICIENCY)
+    assert link.model_steps == pytest.approx(model_s / step_s, rel=0.03)
+    assert link.exchange_steps == pytest.approx(sum(predict(scenario).exchange_s.values()) / step_s, rel=0.03)
+    shared = predict(replace(scenario, hub_rate=parse_link(link.wan).rate)).exchange_s["hub bandwidth"]
+    assert len(scenario.islands) * link.hub_steps == pytest.approx(shared / step_s, rel=0.03)
+    slowdowns = sorted(island.pace.step_s / step_s for island in scenario.islands)
+    assert slowdowns == pytest.approx(arms.RECIPE_SPEEDS, rel=0.01)
+
+
+def test_the_docs_hold_the_tables_of_the_published_results():
+    published = Comparison(Results(PUBLISHED, {}))
+    page = (REPO / "docs/measurements.md").read_text()
+    speed_ups = list(report.table(published, report.CASES))
+    optimizers = list(report.optimizer_table(published))
+    assert len(speed_ups) == 2 + len(report.CASES) and len(optimizers) == 2 + len(report.OPTIMIZERS)
+    for table in (speed_ups, optimizers):
+        assert "\n".join(table) + "\n\n" in page
+    settings = report.settings_table(SEARCHES, published.search)
+    assert "\n".join(settings) + "\n\n" in (REPO / "benchmarks/speed_up/README.md").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.titan03
+def test_the_step_of_the_virtual_clock_has_the_gradients_of_torchtitans_llama(tmp_path):
+    import torch
+
+    from benchmarks.speed_up.compiled_step import Forward
+    from benchmarks.speed_up.workloads import titan_model
+
+    file = tmp_path / "large.toml"
+    text = arms.LARGE.path.read_text().replace("bfloat16", "float32").replace("= 512", "= 2048")
+    file.write_text(text.replace("outputs/speed_up/large/tokenizer", "bundled:bpe2048"))
+    model = replace(arms.LARGE, file=str(file))
+    llama = titan_model(model.config({}), seed=0)
+    weights = dict(llama.named_parameters())
+    inputs, labels = torch.randint(512, (2, 3, 32))
+    positions = torch.arange(32).expand(3, -1) % 20  # two documents
+    logits = llama(
+        inputs, positions=positions, attention_masks=llama.get_attention_masks(positions=positions)
+    )
+    expected = torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten())
+    loss = Forward.of(model, torch.float32).loss(weights, torch.stack([inputs, positions, labels], 1))
+    torch.testing.assert_close(loss, expected)
+    torch.testing.assert_close(
+        *(torch.autograd.grad(each, list(weights.values())) for each in (loss, expected))
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.titan03
+@pytest.mark.usefixtures("in_corpus_folder")
+def test_a_larger_batch_trains_the_same_tokens_in_the_same_time():
+    from benchmarks.speed_up import virtual
+
+    arm = replace(ALONE, model=replace(arms.SMALL, batches=80, held_out_sequences=32))
+    outcome = virtual.train(Run(arm, 80, 1, START | {arms.BATCHES: 2}))
+    assert (outcome["time"], outcome["merged"]) == (80, 80 * 128)
+    assert outcome["slots_by_deltas"] == {"1": 2}, "H counts the 40 larger steps"
+
+
+@pytest.mark.slow
+@pytest.mark.titan03
+@pytest.mark.usefixtures("in_corpus_folder")
+@pytest.mark.parametrize("method", ["diloco", "decoupled", "gossip"])
+def test_equal_islands_learn_reproducibly_and_merge_all_their_tokens(method):
+    from benchmarks.speed_up import virtual
+
+    arm = arms.Arm("two", "equal", (1.0, 1.0), model=replace(arms.SMALL, batches=80, held_out_sequences=32))
+    settings = GOSSIP if method == "gossip" else {"semi_sync.method": method}
+    first, second = (virtual.train(Run(arm, 40, 1, START | settings)) for _ in range(2))
+    assert first == second
+    assert first["loss"] < math.log(512)
+    assert first["merged"] == 80 * 128
