@@ -34,6 +34,8 @@ SPOOL_PATIENCE_S = 86400.0
 UNMERGED_TIMEOUT_S = 3600.0
 """island.unmerged_timeout_s unless the run's file says when an island gives up on its hub."""
 REBOOT = "# The next command prints a line for `crontab -e`, which restarts it after a reboot of this node."
+AT_EACH_SITE = "# At each site, "
+"""In the comment that `init` puts at the top of a run's file, this line precedes the commands that fetch the data."""
 JOB_SIZE = ("nodes", "ranks", "min_nodes", "time")
 """The [slurm] settings of an island that the other sites get, for `plan`."""
 PRIVATE = ("setup", "env", "srun", "directives", "binds", "proxy", "notes")
@@ -108,10 +110,23 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     folder.route = f"{site}, {folder.route}" if site else folder.route
     folder.files = {
         name: _finished(run, island, written),
-        COMMANDS: "".join(f"{line}\n" for line in (_comment(title), *lines, submit)),
+        COMMANDS: "".join(f"{line}\n" for line in (*_data_commands(run), _comment(title), *lines, submit)),
         **dict(_own_profiles(run, site)),
     }
     return folder
+
+
+def _data_commands(run: Resolved) -> list[str]:
+    """Repeat the data commands from `init`. They stay comments, because they are too heavy for a login node."""
+    pattern = rf"^{AT_EACH_SITE}.*\n((?:# .*\n)+?)# bash {COMMANDS}$"
+    found = re.search(pattern, run.path.read_text("utf-8-sig"), re.MULTILINE)
+    if found is None:
+        return []
+    commands = [_comment(line.removeprefix("#")) for line in found[1].splitlines()]
+    return [
+        "# Before the first job, fetch the data to this folder. Run `data prepare` in a CPU job.",
+        *commands,
+    ]
 
 
 def _is_rsync(remote: str) -> bool:

@@ -49,6 +49,7 @@ def test_no_pair_of_sites_gets_a_warning(first, second, model, command):
     if (first, second) != ("cloud", "cloud"):
         printed += command("hub init run.toml")
         files = [f"sites/island-{i}/run.toml" for i in range(2)]
+        assert "#  torchtitan-diloco data prepare" in Path("sites/island-1/commands.txt").read_text()
     for island, file in enumerate(files):
         printed += command(f"slurm submit {file} --island {island} --dry-run")
     remarks = re.findall(r"^(?:warning|note):.*", printed, flags=re.MULTILINE)

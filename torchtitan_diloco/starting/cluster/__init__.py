@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 
 from torchtitan_diloco.config import edition
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.sites.site_folder import CHAIN, PROGRAM
+from torchtitan_diloco.sites.site_folder import AT_EACH_SITE, CHAIN, PROGRAM
 from torchtitan_diloco.starting.cluster import contents, islands, sizing
 from torchtitan_diloco.starting.cluster.planner import Planner
 from torchtitan_diloco.starting.draft import Draft
@@ -57,4 +57,4 @@ def _add_next_commands(draft: Draft, inputs: Inputs, downloads: list[str]) -> No
             for island in range(len(inputs.sites))
         ]
     plan = f"{PROGRAM} plan {file} {' '.join(options)}"
-    draft.command = "\n".join([plan, *start, f"# At each site, {place}:", *downloads, *submit])
+    draft.command = "\n".join([plan, *start, f"{AT_EACH_SITE}{place}:", *downloads, *submit])

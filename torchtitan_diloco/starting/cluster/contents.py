@@ -41,6 +41,9 @@ def choose_model(draft: Draft, recipe: Draft, inputs: Inputs) -> list[str]:
     """Set [model] from a flavor, a pretrained model or the recipe. Raises UserError."""
     if inputs.model is None:
         draft.put("model", {"name": "llama3"} | recipe.get("model"))
+        draft.put(
+            "model.flavor", recipe.get("model.flavor"), "of Llama 3, with the smaller sizes in this table"
+        )
         return _choose_tokenizer(draft, inputs.tokenizer, RECIPE_TOKENIZER)
     if "/" in inputs.model or os.path.isdir(inputs.model):
         if inputs.tokenizer:

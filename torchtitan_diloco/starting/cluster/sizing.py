@@ -159,6 +159,9 @@ def _fit_quotas(draft: Draft, scenario: Scenario) -> None:
             continue
         if scenario.config.transport.traits.uses_hub:
             draft.put_for_island(predicted.id, "milestones.interval", 0)
+            draft.remarks.append(
+                f"Disk: {predicted.site} keeps no milestones, for its quota. Rollbacks use the hub's."
+            )
         (source,) = draft.get("data.sources")
         if not source["path"].startswith(SCRATCH):
             source["path"] = SCRATCH + source["path"]
