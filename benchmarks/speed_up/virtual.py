@@ -3,6 +3,7 @@
 import gc
 import logging
 import tempfile
+import threading
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -109,6 +110,7 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
 def _with_gossip(learners: Sequence[Learner]) -> tuple[Weights, Outcome]:
     """Return the final average and the counts. Gossip needs real threads, so the run has no virtual time."""
     mailbox = partial(MemoryMailbox, Inbox())
+    stepping = threading.Lock()  # a compiled function fails at random when threads call it at once
 
     def run_island(island: int, learner: Learner) -> TokenCounts:
         steps = learner.config.training.steps
@@ -121,7 +123,9 @@ def _with_gossip(learners: Sequence[Learner]) -> tuple[Weights, Outcome]:
         try:
             method.join(0)
             for step in range(1, steps + 1):
-                method.after_inner_step(step, learner.train(step))
+                with stepping:
+                    trained = learner.train(step)
+                method.after_inner_step(step, trained)
         finally:
             method.leave("done")
         return method.token_account.counts()
