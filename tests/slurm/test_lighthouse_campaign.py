@@ -94,11 +94,10 @@ def test_the_run_finishes_although_all_jobs_end_and_the_stale_site_starts_first(
             cluster("scontrol", "release", str(chain[0]))
         until(lambda: len(merges([0, 1])) >= 10, "an interval of both islands")
         clusters[1]("scancel", "--batch", "--signal=USR1", str(jobs[1][0]))  # Slurm's walltime warning
+        assert runs[1].end_of(jobs[1][0]) == ("FAILED", "75:0")  # before Slurm forgets the job
         until(lambda: len(merges([0], after=merges([0, 1])[-1])) >= 10, "an interval of island 0 alone")
         clusters[0]("scancel", "--batch", "--signal=USR1", str(jobs[0][0]))
-        assert [run.end_of(chain[0]) for run, chain in zip(runs, jobs, strict=True)] == [
-            ("FAILED", "75:0")
-        ] * 2
+        assert runs[0].end_of(jobs[0][0]) == ("FAILED", "75:0")
     before = runs[0].digests(0)
 
     with lighthouse(wan, host):
