@@ -79,7 +79,8 @@ def test_own_config(python, launcher, tmp_path):
                 pool.map(lambda island: python(*command, ISLAND=island, LIGHTHOUSE=lighthouse.address), "01")
             )
     run = api.Run("outputs/own_config")
-    assert run.curve()[30] < run.curve()[1]
+    first, *_, last = run.curve().values()  # an island that keeps pace may skip the last step
+    assert last < first
     assert list(run.events("round"))[-1]["participants"] == [0, 1]
 
 

@@ -133,6 +133,8 @@ def test_the_run_finishes_although_all_jobs_end_and_the_stale_site_starts_first(
     description, tensors = read_outer(logins[0].folder / final["checkpoint"])
     anchors = torch.cat([values for name, values in tensors.items() if name.startswith("anchor.")])
     assert torch.equal(anchors.sort().values, torch.cat([t.flatten() for t in first.values()]).sort().values)
-    assert min(fragment["tokens"] for fragment in description["outer"]["fragments"]) >= BUDGET
+    # The budget is a mean over the parameters, and a stop costs each fragment another number of steps.
+    fragments = enumerate(description["outer"]["fragments"])
+    assert sum(each["tokens"] * len(tensors[f"anchor.{i}"]) for i, each in fragments) >= BUDGET * len(anchors)
     assert final["loss"] < runs[0].events(0, "validation")[0]["loss"] / 2
     print(logins[0]("torchtitan-diloco", "status", *(str(run.path) for run in runs)))

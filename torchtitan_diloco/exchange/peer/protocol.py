@@ -127,7 +127,7 @@ class SlotProtocol:
         return [*told, *self._finalize(offer)]
 
     def bulk_failed(self, attempt: tuple[int, str], reason: str) -> list[Effect]:
-        """The payloads could not be exchanged; this island has not confirmed, so nobody can have committed."""
+        """The payloads could not be exchanged; this island has not confirmed, so it may abort."""
         offer = self._open(attempt)
         if offer is None or offer.phase is not Phase.BULK:
             return []
@@ -266,7 +266,8 @@ class SlotProtocol:
         attempt = (message.slot, message.epoch)
         offer = self._open(attempt)
         if offer is not None and offer.confirming:
-            # The asker may abort on this answer, so from now on late confirmations must not commit the attempt here.
+            # An asker of a release before 0.7.0 may abort on this answer,
+            # so from now on late confirmations must not commit the attempt here.
             effects = self._resolve(offer) if offer.phase is Phase.CONFIRM else []
             return [Send(sender, self._answer(*attempt)), *effects]
         effects = []
