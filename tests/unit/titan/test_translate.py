@@ -87,6 +87,7 @@ UNUSED = {"job.description"}
 ELSEWHERE = (
     "job.callbacks",
     "job.base",
+    "job.edition",
     "model.freeze",
     "model.converters",
     "quantize.",
