@@ -168,7 +168,9 @@ def test_an_upload_of_six_sync_intervals_is_merged_and_reported(fleet_of):
     fleet.clock.at(300, lambda: warnings.extend(fleet.status()["warnings"]))
     fleet.run()
     assert fleet.check_accounts() == {}
-    assert [text.partition(" takes")[0] for text in warnings] == ["island 1: an upload to the hub at virtual"]
+    useful, upload = warnings
+    assert useful.startswith("island 1's deltas were late")
+    assert upload.startswith("island 1: an upload to the hub at virtual takes")
 
 
 def test_overwritten_steps_are_lost(fleet_of):
