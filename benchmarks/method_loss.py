@@ -6,12 +6,9 @@
 Run the command again to resume. The arms run on the engine of `benchmarks.speed_up`, whose README has the method.
 """
 
-import argparse
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 from benchmarks.speed_up.arms import (
     BATCHES,
@@ -26,12 +23,12 @@ from benchmarks.speed_up.arms import (
     Arm,
     Link,
 )
+from benchmarks.speed_up.command import make_parser, run_command
 from benchmarks.speed_up.comparison import Comparison, virtual_results
 from benchmarks.speed_up.report import header, mean_and_range, printed, row
 from benchmarks.speed_up.results import PUBLISHED, NotRun, Results
 from benchmarks.speed_up.search import Point, Search
 from harness.settings import Settings, section
-from torchtitan_diloco.errors import UserError
 
 RESULTS = PUBLISHED.with_name("method_loss.jsonl")
 ISLANDS = 4
@@ -187,20 +184,11 @@ def tables(results: Results) -> list[Iterator[str]]:
     return [table(results, "Method", METHODS), table(results, "Merge rule", RULES), momentum_table(results)]
 
 
-def main(argv: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("train", nargs="?", choices=["train"], help="train the runs that the results lack")
-    parser.add_argument("--results", type=Path, default=RESULTS, help="the file of finished runs")
+def main(argv: Sequence[str]) -> None:
+    parser = make_parser(__doc__, RESULTS)
     options = parser.parse_args(argv)
-    try:
-        print(printed(*tables(virtual_results(options.results, TINY, trains=bool(options.train)))))
-    except UserError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
-    return 0
+    print(printed(*tables(virtual_results(options.results, TINY, trains=bool(options.train)))))
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_command(main)

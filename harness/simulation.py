@@ -128,7 +128,7 @@ class RatedLink(Way):
         self._scenario = simulation.scenario
         self._planned = self._scenario.islands[number]
         rate = min(timing.rate_limits(self._scenario, self._planned, sharing=1).values())
-        cap = self._planned.config.transport.max_rate * 1e6 / 8 or math.inf
+        cap = self._planned.config.transport.max_bytes_per_s or math.inf
         self.rates = {"upload": min(rate, cap), "download": rate}
         self._queues: dict[str, deque[object]] = defaultdict(deque)
         self._result_bytes = VALUES * traffic(self._scenario.config).received

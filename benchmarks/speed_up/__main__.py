@@ -8,24 +8,18 @@ README.md beside this file has the method. `benchmarks.speed_up.campaign` adds q
 """
 
 import argparse
-import sys
 from collections.abc import Sequence
-from pathlib import Path
 
 from benchmarks.speed_up import report
 from benchmarks.speed_up.arms import LARGE
+from benchmarks.speed_up.command import make_parser, run_command
 from benchmarks.speed_up.comparison import Comparison, virtual_results
 from benchmarks.speed_up.results import PUBLISHED, Results
 from benchmarks.speed_up.search import SEARCHES
-from torchtitan_diloco.errors import UserError
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("train", nargs="?", choices=["train"], help="train the runs that the results lack")
-    parser.add_argument("--results", type=Path, default=PUBLISHED, help="the file of finished runs")
+    parser = make_parser(__doc__, PUBLISHED)
     parser.add_argument(
         "--cases",
         type=int,
@@ -37,20 +31,15 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def main(argv: Sequence[str]) -> int:
+def main(argv: Sequence[str]) -> None:
     options = parse(argv)
     cases = [report.CASES[row] for row in options.cases] if options.cases else report.CASES
-    try:
-        training = Comparison(virtual_results(options.results, LARGE, trains=bool(options.train)))
-        stored = Comparison(Results(options.results, {}))
-        speed_ups = report.table(training, cases)
-        optimizers = report.optimizer_table(stored if options.cases else training)
-        print(report.printed(speed_ups, optimizers, report.settings_table(SEARCHES, stored.search)))
-    except UserError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
-    return 0
+    training = Comparison(virtual_results(options.results, LARGE, trains=bool(options.train)))
+    stored = Comparison(Results(options.results, {}))
+    speed_ups = report.table(training, cases)
+    optimizers = report.optimizer_table(stored if options.cases else training)
+    print(report.printed(speed_ups, optimizers, report.settings_table(SEARCHES, stored.search)))
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_command(main)

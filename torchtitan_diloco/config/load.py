@@ -420,7 +420,8 @@ class _Loader:
         for config in configs:
             for key in keys().keys() & dict(broken_ranges(config)):
                 put(config, key, get(RunConfig(), key))
-        given = [self.set_by_base().union(*(layer.values for layer in layers[1:])) for layers in stacks]
+        from_base = self.set_by_base()
+        given = [from_base.union(*(layer.values for layer in layers[1:])) for layers in stacks]
         return edition.fill(configs, given)
 
     def set_by_base(self) -> set[str]:

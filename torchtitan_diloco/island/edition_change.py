@@ -38,10 +38,9 @@ def require_earlier_settings(config: RunConfig, from_edition: Collection[str], b
     """Raise UserError if the keys ``from_edition`` change a run that has had the settings ``before``."""
     if before.job.edition == config.job.edition:
         return
-    lasting = [key for key in from_edition if must_agree(key) or key.endswith(_OF_STORED_FILES)]
-    lasting = [
-        key for key in lasting if not key.startswith("islands[")
-    ]  # checkpoints do not record the tables
+    # Checkpoints do not record the [[islands]] tables.
+    recorded = [key for key in from_edition if not key.startswith("islands[")]
+    lasting = [key for key in recorded if must_agree(key) or key.endswith(_OF_STORED_FILES)]
     earlier = dict(items(before))
     # Only a source can be missing, in a checkpoint without a record.
     _require_values(config, {key: earlier.get(key, "always") for key in lasting})

@@ -135,10 +135,9 @@ def _outcome_lines(advice: Recommendation) -> Iterator[str]:
 def _toml_lines(advice: Recommendation) -> Iterator[str]:
     """Yield the recommended changes as TOML tables."""
     tables: dict[str, list[str]] = {}
-    for flag in advice.flags[::2]:
-        key = flag.removeprefix("--")
+    for key, value in advice.changes.items():
         table, _, name = display_name(key).rpartition(".")
-        tables.setdefault(table, []).append(f"{name} = {shown(advice.settings[key])}")
+        tables.setdefault(table, []).append(f"{name} = {shown(value)}")
     if tables:
         yield "Or, in these tables of the file:"
     for table, lines in sorted(tables.items()):

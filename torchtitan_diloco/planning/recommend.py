@@ -67,6 +67,12 @@ class Recommendation:
     delay_s: float | None = None
     delay_share: float | None = None
 
+    @property
+    def changes(self) -> Settings:
+        """The settings that ``flags`` sets."""
+        changed = (flag.removeprefix("--") for flag in self.flags[::2])
+        return {key: self.settings[key] for key in changed}
+
 
 @dataclass(frozen=True, slots=True)
 class _Candidate:
@@ -255,13 +261,14 @@ def _cheaper_saves(scenario: Scenario) -> Settings:
 
 def _is_slowed_by_saves(scenario: Scenario) -> bool:
     """Return whether saves cost a run that misses the target more than their share, now or once its syncs are faster."""
-    if predict(scenario).utilization >= GOOD_UTILIZATION:
+    timing = predict(scenario)
+    if timing.utilization >= GOOD_UTILIZATION:
         return False
     for island in scenario.islands:
         each = saves(scenario, island)
         if each.blocked_s > BLOCKED_SHARE * island.compute_s or each.write_s > island.compute_s:
             return True
-    return predict(scenario).saving_loss > BLOCKED_SHARE
+    return timing.saving_loss > BLOCKED_SHARE
 
 
 def _fits(scenario: Scenario) -> bool:

@@ -201,7 +201,7 @@ def _with_link_of(scenario: Scenario, island: Island) -> Scenario:
 
 def upload_rate(island: Island) -> float:
     """Return the bytes per second that an island's link and ``transport.max_rate`` allow."""
-    return min(island.link.rate, island.config.transport.max_rate * 1e6 / 8 or math.inf)
+    return min(island.link.rate, island.config.transport.max_bytes_per_s or math.inf)
 
 
 def longest_stretch(scenario: Scenario, island: Island) -> float:
@@ -325,9 +325,7 @@ def _exchange(scenario: Scenario, slots: int) -> dict[str, float]:
         for name, rate in rate_limits(scenario, island, len(islands)).items()
     ]
     caps = [
-        (cap * 1e6 / 8, "transport.max_rate")
-        for island in islands
-        if (cap := island.config.transport.max_rate)
+        (cap, "transport.max_rate") for island in islands if (cap := island.config.transport.max_bytes_per_s)
     ]
     (up_rate, up_limit), (down_rate, down_limit) = min(limits + caps), min(limits)
     causes = {

@@ -142,3 +142,7 @@ class Site:
     """Notes for users, one sentence each."""
     sources: list[str] = field(default_factory=list)
     """Where values come from, for the site's page."""
+
+    def queues_of(self, partition: str, qos: str) -> list[Queue]:
+        """Return the queues whose limits apply to a job with this partition and QoS."""
+        return [each for each in self.queues if each.partition in ("", partition) and each.qos == qos]

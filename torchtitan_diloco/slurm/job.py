@@ -137,7 +137,7 @@ class Job:
 
     def _named(self) -> list[Queue]:
         """Return the profile's queues for the chosen partition and QoS."""
-        return [q for q in self.site.queues if q.partition in ("", self.partition) and q.qos == self.qos]
+        return self.site.queues_of(self.partition, self.qos)
 
     def _fitting(self) -> list[Queue]:
         return list(filter(self._fits, self._named()))

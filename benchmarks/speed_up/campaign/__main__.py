@@ -11,7 +11,6 @@ import argparse
 import importlib.util
 import logging
 import os
-import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -19,6 +18,7 @@ from pathlib import Path
 from benchmarks.speed_up.arms import SMALL
 from benchmarks.speed_up.campaign import comparison, report
 from benchmarks.speed_up.campaign.arms import SEARCHES
+from benchmarks.speed_up.command import make_parser, run_command
 from benchmarks.speed_up.report import printed, settings_table
 from benchmarks.speed_up.results import REAL, NotRun, Results
 from torchtitan_diloco.errors import UserError
@@ -27,11 +27,7 @@ ARMS = {arm.name: arm for arm in SEARCHES}
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("train", nargs="?", choices=["train"], help="train the runs that the results lack")
-    parser.add_argument("--results", type=Path, default=comparison.RESULTS, help="the file of finished runs")
+    parser = make_parser(__doc__, comparison.RESULTS)
     parser.add_argument(
         "--arms", nargs="+", choices=ARMS, help="train only these; processes can share one file"
     )
@@ -76,21 +72,16 @@ def plot(results: Results, path: Path) -> None:
         raise UserError(f"--plot: {error}; give another file") from None
 
 
-def main(argv: Sequence[str]) -> int:
+def main(argv: Sequence[str]) -> None:
     options = parse(argv)
-    try:
-        if options.train:
-            train(options)
-        stored = Results(options.results, {})
-        settings = settings_table(SEARCHES, partial(comparison.search, stored))
-        print(printed(report.summary(stored), report.by_week(stored), settings))
-        if options.plot:
-            plot(stored, options.plot)
-    except UserError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
-    return 0
+    if options.train:
+        train(options)
+    stored = Results(options.results, {})
+    settings = settings_table(SEARCHES, partial(comparison.search, stored))
+    print(printed(report.summary(stored), report.by_week(stored), settings))
+    if options.plot:
+        plot(stored, options.plot)
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    run_command(main)

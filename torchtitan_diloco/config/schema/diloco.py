@@ -182,6 +182,11 @@ class TransportConfig:
     def traits(self) -> TransportTraits:
         return transport_traits(self.kind)
 
+    @property
+    def max_bytes_per_s(self) -> float:
+        """``max_rate`` in bytes per second; 0 means no limit."""
+        return self.max_rate * 1e6 / 8
+
 
 @dataclass(kw_only=True, slots=True)
 class MirrorConfig:

@@ -59,7 +59,7 @@ class SlotExchange:
         self.data_plane = GlooDataPlane(
             host,
             config.exchange_timeout_s,
-            config.max_rate * 1e6 / 8,
+            config.max_bytes_per_s,
             self.traffic,
             config.streams or 1,
             connection.is_stalled,

@@ -40,7 +40,7 @@ class HttpMailbox(Mailbox):
     ) -> None:
         super().__init__(status, lighthouse, transport)
         self._awake = awake
-        self._pace = TokenBucket(transport.max_rate * 1e6 / 8)
+        self._pace = TokenBucket(transport.max_bytes_per_s)
         self._heartbeats: dict[int, threading.Thread] = {}
         self._duplicate_since: float | None = None
         self._turns: dict[int, int] = {}  # from the last reply

@@ -119,7 +119,7 @@ class HubTransport(DecoupledTransport):
         Args:
             hello: The join request. Its ``run_id`` and ``member`` must identify the sender of every request.
         """
-        pace = TokenBucket(self._config.max_rate * 1e6 / 8)
+        pace = TokenBucket(self._config.max_bytes_per_s)
         return HubLink(self._config, hello.run_id, hello.member, self._config.streams or STREAMS, pace)
 
     def _connect(self, hello: Hello) -> Link:

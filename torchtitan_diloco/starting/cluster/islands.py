@@ -97,7 +97,7 @@ def add_islands(draft: Draft, inputs: Inputs, profiles: Sequence[Profile], model
 
 def _nodes_for(gpus: float, site: Site) -> int:
     """Return the nodes that have so many GPUs, or the most that the site's default queue allows."""
-    queues = [each for each in site.queues if each.partition in ("", site.partition) and each.qos == site.qos]
+    queues = site.queues_of(site.partition, site.qos)
     most = max((each.max_nodes or MOST_NODES for each in queues), default=MOST_NODES)
     return min(math.ceil(gpus / (site.gpus_per_node or 1)), most)
 

@@ -74,10 +74,8 @@ def fit_to_sites(draft: Draft, planner: Planner) -> None:
         steps = math.ceil(_rounded(SPOOL_INTERVAL_S / islands[0].fastest_s))
         draft.put("semi_sync.sync_every", max(steps, draft.get("semi_sync.sync_every")))
     _choose_schedule(draft, planner.scenario())
-    advice = planner.recommendation()
-    for flag in advice.flags[::2]:
-        key = flag.removeprefix("--")
-        draft.put(key, advice.settings[key])
+    for key, value in planner.recommendation().changes.items():
+        draft.put(key, value)
     _choose_schedule(draft, planner.scenario())
     _fit_quotas(draft, planner.scenario())
     scenario = planner.scenario()
