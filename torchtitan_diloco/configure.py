@@ -5,7 +5,7 @@ import os
 from dataclasses import fields
 from typing import Any
 
-from torchtitan_diloco.config.hf_config import ROPE_KEYS
+from torchtitan_diloco.config.hf_config import chosen_rope
 from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
@@ -104,7 +104,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         metrics_cls=IslandMetrics,
         validator_cls=IslandValidator,
         run_name=config.job.name,
-        site=next((table.site for table in config.islands if table.id == config.island.id), ""),
+        site=config.site_of(config.island.id),
         token_budget=config.training.tokens,
         cooldown_start=(config.training.tokens or 0) - cooldown if cooldown else 0,
         freeze=config.model.freeze,
@@ -122,7 +122,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         **sections,
         **replaced,
     )
-    trainer.checkpoint.chosen_rope = [key for key in ROPE_KEYS if getattr(config.model, key)]
+    trainer.checkpoint.chosen_rope = chosen_rope(config.model)
     trainer.checkpoint.bytes_per_parameter = sum(checkpoint_size(config, 1).values())
     if config.validation.enable and (held_out := HeldOutSet.of(config)):
         held_out.bos = trainer.recorded_settings[BOS]

@@ -11,7 +11,7 @@ from pathlib import Path
 from torchtitan_diloco.checkpoint.model_record import EXPORTED_BY, RECORD_FILE
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import as_written
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 
@@ -61,7 +61,7 @@ def is_trained(folder: Path, argv: list[str]) -> bool:
 def model_inputs(config: RunConfig) -> dict[str, str]:
     """Return the paths from which any island takes its weights, shape or tokenizer, each with its setting."""
     paths = {}
-    for own in (config, *(for_island(config, table.id) for table in config.islands)):
+    for own in (config, *island_configs(config)):
         paths[own.model.hf_assets_path] = "model.hf_assets_path"
         paths[own.model.hf_config or ""] = "model.hf_config"
         paths[own.checkpoint.initial_load_path or ""] = "checkpoint.initial_load_path"

@@ -102,7 +102,7 @@ def _report(
         console.print("the run ended before every island had committed a slot: nothing was measured")
         return 1
     events = {i: list(EventTail(folder / f"island-{i}" / "events.jsonl").read()) for i in islands}
-    every = {i: for_island(config, i).island.own_sync_every or config.semi_sync.sync_every for i in islands}
+    every = {i: for_island(config, i).island_sync_every for i in islands}
     semi_sync = config.semi_sync
     lost_steps = 0 if semi_sync.keeps_overlap else semi_sync.overlap
     found = measure(events, chaos.done, chaos.began, chaos.ended, semi_sync.fragments, every, lost_steps)

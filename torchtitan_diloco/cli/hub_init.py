@@ -35,7 +35,7 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
     config, folder = run.config, RunHubFolder(run)
     if max(config.semi_sync.num_islands, len(config.islands)) > MAX_ISLANDS:
         raise UserError(f"semi_sync.num_islands: `hub init` prepares at most {MAX_ISLANDS} islands")
-    islands = [table.id for table in config.islands]
+    islands = config.table_ids
     if not islands:  # with those that `hub add` has admitted since
         added = (island for island in range(MAX_ISLANDS) if folder.site(island).exists())
         islands = sorted({*range(config.semi_sync.num_islands), *added})
@@ -92,7 +92,7 @@ def add(file: Path, island: int, hosts: Sequence[str]) -> None:
         raise UserError(
             f"hub.tokens: {config.syncer.tokens} does not exist; run `hub init` in this folder first"
         )
-    if config.islands and island not in (table.id for table in config.islands):
+    if config.islands and island not in config.table_ids:
         raise UserError(f"{file} has no [[islands]] table with id = {island}; add one first")
     if folder.site(island).exists() and not folder.is_revoked(island):
         raise UserError(f"island {island} already has a token; to replace it, run `hub revoke` first")

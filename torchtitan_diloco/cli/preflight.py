@@ -191,7 +191,7 @@ def island_of(run: RunConfig, number: int | None, site: str | None = None) -> Ru
     Raises:
         UserError: The island is ambiguous, unknown or configured for another site.
     """
-    ids = sorted(table.id for table in run.islands)
+    ids = sorted(run.table_ids)
     here = [table.id for table in run.islands if table.site == site]
     if number is None and site and len(here) == 1:
         number = here[0]
@@ -208,7 +208,7 @@ def island_of(run: RunConfig, number: int | None, site: str | None = None) -> Ru
     if ids and number not in ids:
         there = f"; there are {', '.join(map(str, ids))}"
         raise UserError(f"--island {number}: there is no such island{there}")
-    said = next((table.site for table in run.islands if table.id == number), "")
+    said = run.site_of(number)
     if site and said and said != site:
         there = f"take --island {here[0]}, which is at {site}," if here else "take another island"
         raise UserError(

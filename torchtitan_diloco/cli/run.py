@@ -67,7 +67,7 @@ def parse_ranks(ranks: str, islands: int) -> list[int]:
 
 def island_ranks(ranks: str | None, config: RunConfig) -> dict[int, int]:
     """Island id -> processes: from `--ranks` if given, else from the [[islands]] tables, else 1. As `parse_ranks`."""
-    ids = sorted(table.id for table in config.islands) or list(range(config.semi_sync.num_islands))
+    ids = sorted(config.island_ids)
     if ranks is not None:
         return dict(zip(ids, parse_ranks(ranks, len(ids)), strict=True))
     return dict.fromkeys(ids, 1) | {table.id: table.nodes * (table.ranks or 1) for table in config.islands}

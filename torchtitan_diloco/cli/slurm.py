@@ -185,7 +185,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
 
 def site_of(options: Submit, config: RunConfig) -> str:
     """Return the island's site name. Raise UserError if it is unknown or conflicts with the hostname."""
-    said = next((table.site for table in config.islands if table.id == config.island.id), "")
+    said = config.site_of(config.island.id)
     here = None if options.site else site_here(socket.getfqdn(), options.file)
     if said and here and said != here and not options.dry_run:
         raise UserError(

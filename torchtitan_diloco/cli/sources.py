@@ -114,10 +114,10 @@ def run_folders(run: Path, island: int | None = None) -> list[Path]:
     from torchtitan_diloco.config.folders import run_folder
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
-    from torchtitan_diloco.config.parsing.islands import for_island
+    from torchtitan_diloco.config.parsing.islands import island_configs
 
     config = load_config(run, needs_plugins=False).config
-    views = [config, *(for_island(config, table.id) for table in config.islands)]
+    views = [config, *island_configs(config)]
     pattern = f"island-{'*' if island is None else island}"
     found = {folder.resolve(): folder for folder in map(run_folder, views) if any(folder.glob(pattern))}
     if not found:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS, Shape
+from torchtitan_diloco.config.schema.titan import ModelConfig
 from torchtitan_diloco.errors import UserError
 
 FILE = "config.json"
@@ -142,6 +143,11 @@ def require_same_architecture(shape: Shape, folder: Path, chosen: Collection[str
         remedy = _remedy(folder, found) if fields.get("model_type") in _FAMILIES else "Change [model]"
         raise UserError(f"{key}: {file} describes another model: {'; '.join(found.values())}. {remedy}")
     return f"{key}: {'; '.join(warnings)}" if warnings else ""
+
+
+def chosen_rope(model: ModelConfig) -> list[str]:
+    """Return the RoPE keys of [model] that the user has set."""
+    return [key for key in ROPE_KEYS if getattr(model, key)]
 
 
 def _remedy(folder: Path, fields: Collection[str]) -> str:

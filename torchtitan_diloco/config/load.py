@@ -126,6 +126,14 @@ class _Loader:
     def layers(self, island: Island | None) -> list[Layer]:
         return [self.base, self.written, *([island.layer] if island else []), self.command]
 
+    def given_layers(self) -> list[Layer]:
+        """Return the layers that the user wrote: the file, the command line and every island's table."""
+        return [self.written, self.command, *(island.layer for island in self.islands)]
+
+    def stacks(self) -> list[list[Layer]]:
+        """Return the layers of each island, or those of the run if it has no [[islands]]."""
+        return [self.layers(island) for island in self.islands] or [self.layers(None)]
+
     def config(self, layers: Sequence[Layer]) -> RunConfig:
         config = combine(layers)
         config.job.name = config.job.name or Path(self.file).stem
@@ -267,7 +275,7 @@ class _Loader:
     def settle_options(self, needs_plugins: bool) -> None:
         """Import the plug-ins that the settings name, check their options, and put their defaults in the lowest layer."""
         shared = (self.written, self.command)
-        layers = (*shared, *(island.layer for island in self.islands))
+        layers = self.given_layers()
         for table, setting in TABLES.items():
             name = get(combine(shared), setting)
             given = [(each, f"{table}.{key}") for each in layers for key in options_in(each.values, table)]
@@ -292,14 +300,13 @@ class _Loader:
             island.table.settings = own | {k: v for k, v in island.layer.values.items() if is_option(k)}
 
     def check_options(self, table: str, options: type | None, owner: str) -> None:
-        layers = (self.written, self.command, *(island.layer for island in self.islands))
+        layers = self.given_layers()
         found = [problem for layer in layers for problem in convert_options(table, options, owner, layer)]
         self.base.values |= default_options(table, options)
         if options:
             suggest_options(table, options, layers, self.problems)
-        views: list[Island | None] = [*self.islands] or [None]
-        for island in views:
-            found += broken_options(table, options, owner, self.layers(island)) if options else ()
+            for stack in self.stacks():
+                found += broken_options(table, options, owner, stack)
         for problem in dict.fromkeys(found):
             self.problems.add(*problem)
 
@@ -400,7 +407,7 @@ class _Loader:
             return
         for key in values.keys() - self.set_by_base():
             self.base.put(key, values[key], edition.ORIGIN)
-        for layer in (self.written, self.command, *(island.layer for island in self.islands)):
+        for layer in self.given_layers():
             sources = layer.values.get(_SOURCES, [])
             for i, source in enumerate(sources):
                 key = f"{_SOURCES}[{i}].bos"
@@ -415,7 +422,7 @@ class _Loader:
         """Return the values that job.edition gives this run. Values outside their ranges count as absent."""
         if (self.written.values | self.command.values).get(edition.KEY) != edition.LATEST:
             return {}
-        stacks = [self.layers(island) for island in self.islands] or [self.layers(None)]
+        stacks = self.stacks()
         configs = [combine(layers) for layers in stacks]
         for config in configs:
             for key in keys().keys() & dict(broken_ranges(config)):

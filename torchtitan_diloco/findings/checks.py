@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.islands import for_island, island_configs
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.lighthouse import is_queued
@@ -53,9 +53,7 @@ class Subject:
         self.is_one_island = (
             island is not None or not config.islands or resolved.origins["island.id"] == COMMAND_LINE
         )
-        self.views = (
-            [config] if self.is_one_island else [for_island(config, table.id) for table in config.islands]
-        )
+        self.views = [config] if self.is_one_island else island_configs(config)
         self.model = ModelFacts(config)
         self.wrong_names: list[Finding] = []
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING
 from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord, resumed_record
-from torchtitan_diloco.config.hf_config import ROPE_KEYS, require_same_architecture
+from torchtitan_diloco.config.hf_config import chosen_rope, require_same_architecture
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.errors import Finding, UserError
@@ -27,7 +27,7 @@ def warm_start_findings(config: RunConfig, shape: Shape | None) -> Iterator[Find
     folder = Path(path)
     try:
         if checkpoint.initial_load_in_hf:
-            chosen = [key for key in ROPE_KEYS if getattr(config.model, key)]
+            chosen = chosen_rope(config.model)
             if shape and (warning := require_same_architecture(shape, folder, chosen)):
                 yield Finding(warning, "check [model] if that is not intended")
             yield _summary(config, set())

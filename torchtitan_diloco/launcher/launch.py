@@ -110,7 +110,7 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
             # Check only an explicit size: the default would need TorchTitan, which takes seconds to import.
             require_embeddings(opened, source.path, size=view.model.vocab_size, written=True)
         if samples:
-            paths = ", ".join(source.path for source in view.data.sources)
+            paths = ", ".join(view.data.paths)
             require_full_batches(view, [ranks[number]], sum(map(len, samples)), paths)
         if view.validation.enable and (held_out := HeldOutSet.of(view)):
             held_out.known = identities(by_path)

@@ -62,10 +62,10 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
 
     sizes: dict[str, int | None] = {}
     corpora: dict[str, list[_Corpus]] = defaultdict(list)
-    first = source_names([source.path for source in views[0][0].data.sources])
+    first = source_names(views[0][0].data.paths)
     for view, tokens in views:
         sources = view.data.sources
-        names = source_names([source.path for source in sources])
+        names = source_names(view.data.paths)
         if config.data.shared and len(names) == len(first) and set(names) != set(first):
             names = first  # the same corpora under other names
         shares = shares_of({number: source.weight for number, source in enumerate(sources)})
@@ -137,13 +137,10 @@ def estimated_island_tokens(config: RunConfig, file: Path | None) -> dict[int, f
     if not (config.data.sources or any("data.sources" in table.settings for table in config.islands)):
         return {}
     sync, training = config.semi_sync, config.training
-    ids = [table.id for table in config.islands] or list(range(sync.num_islands))
+    ids = config.island_ids
     views = {i: for_island(config, i) for i in ids}
     at_full_length = {
-        i: training.steps
-        * _batch_tokens(view, file)
-        * (view.island.own_sync_every or sync.sync_every)
-        / sync.sync_every
+        i: training.steps * _batch_tokens(view, file) * view.island_sync_every / sync.sync_every
         for i, view in views.items()
     }
     budget = training.tokens or training.cooldown_tokens
@@ -158,7 +155,7 @@ def estimated_island_tokens(config: RunConfig, file: Path | None) -> dict[int, f
 
 
 def _batch_tokens(view: RunConfig, file: Path | None) -> int:
-    site = next((table.site for table in view.islands if table.id == view.island.id), "")
+    site = view.site_of(view.island.id)
     for name in (site or DEFAULT_SITE, DEFAULT_SITE):
         with suppress(UserError):  # the site's profile may be elsewhere
             job = Job.of_island(view, load_site(name, file))

@@ -27,8 +27,7 @@ def fsdp_bytes(job: Job, parameters: int, passes: float) -> float:
     shards = max(1, nodes / degrees.data_parallel_replicate_degree)
     replicas = nodes / shards
 
-    policy = degrees.fsdp_reshard_after_forward
-    all_gathers = 1 if policy == "never" or (policy == "default" and stages > 1) else 2
+    all_gathers = 1 if degrees.keeps_unsharded else 2
     gathered = all_gathers * needed * DTYPE_BYTES[training.mixed_precision_param]
     gradients = needed * DTYPE_BYTES[training.mixed_precision_reduce]
     among_shards = (gathered + gradients) * (1 - 1 / shards)

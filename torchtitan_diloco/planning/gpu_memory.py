@@ -82,8 +82,7 @@ def _step(config: RunConfig, shape: Shape) -> Bytes:
     layers = math.ceil(shape.n_layers / pp)
     layer = layer_parameters(shape, math.ceil(shape.experts / degrees.expert_parallel_degree)) / tp
     head = shape.vocab_size * shape.dim / tp
-    policy = degrees.fsdp_reshard_after_forward
-    kept = layers * layer * compute * (policy == "never" or (policy == "default" and pp > 1))
+    kept = layers * layer * compute * degrees.keeps_unsharded
     kept += layers * layer * reduce * (pp > 1)  # gradients are reduced after the last microbatch
     saved = layers * tokens * compute * _saved_per_token(shape, config.activation_checkpoint.mode)
     chunks = config.loss.num_chunks or LOSS_CHUNKS

@@ -59,9 +59,7 @@ def inner_state(config: RunConfig, parameters: int) -> float:
 
 def slots_in_flight(config: RunConfig) -> int:
     sync = config.semi_sync
-    return max(
-        1, math.ceil(sync.overlap * fragment_count(sync) / (config.island.own_sync_every or sync.sync_every))
-    )
+    return max(1, math.ceil(sync.overlap * fragment_count(sync) / config.island_sync_every))
 
 
 def keeps_sent_fragments(config: RunConfig) -> bool:

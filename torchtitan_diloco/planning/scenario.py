@@ -64,7 +64,7 @@ class Island:
 
     @property
     def sync_every(self) -> int:
-        return self.config.island.own_sync_every or self.config.semi_sync.sync_every
+        return self.config.island_sync_every
 
     @property
     def compute_s(self) -> float:
@@ -162,7 +162,7 @@ def _as_deployed(config: RunConfig, island: int) -> RunConfig:
 
 def has_stated_size(job: Job) -> bool:
     """Return whether the run's settings determine the island's size, rather than the planner's default site."""
-    table = next((table for table in job.config.islands if table.id == job.config.island.id), None)
+    table = job.config.table_of(job.config.island.id)
     size = table or job.config.slurm
     return bool((table and table.site) or size.ranks or job.nodes > 1)
 

@@ -78,7 +78,7 @@ def purge_probe(config: RunConfig, profile: Profile) -> Probe:
     site = profile.site
     kept = [place.path for place in site.folders if place.purge_days is None and place.holds == "work"]
     remedy = f"keep them {' or '.join(kept) or 'on permanent storage'}; a job can wait in the queue for longer than that"
-    paths = [str(island_folder(config).parent), *(source.path for source in config.data.sources)]
+    paths = [str(island_folder(config).parent), *config.data.paths]
 
     def look(until: float) -> list[Row]:
         found = {path: place for path in paths if (place := purged(Path(path), site))}

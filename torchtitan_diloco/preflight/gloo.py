@@ -34,8 +34,7 @@ class Peer:
 
 def peers_of(run: RunConfig, me: int) -> list[Peer]:
     """The other islands of ``run``, which is the configuration of the run as a whole."""
-    ids = [t.id for t in run.islands] or range(run.semi_sync.num_islands)
-    others = [for_island(run, i).island for i in ids if i != me] if run.islands else []
+    others = [for_island(run, i).island for i in run.table_ids if i != me]
     return [Peer(other.id, other.advertise, other.port) for other in others]
 
 

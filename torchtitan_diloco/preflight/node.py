@@ -46,7 +46,7 @@ BAD = "exclude this node (sbatch --exclude) and report it to the site"
 
 def node_probes(config: RunConfig, first: bool = True) -> list[Probe]:
     """Build the node probes of an island. ``first`` marks its first node, which needs the most memory."""
-    table = next((table for table in config.islands if table.id == config.island.id), config.slurm)
+    table = config.table_of(config.island.id) or config.slurm
     probes = [_gpus(table.ranks or 0, Path(island_folder(config))), _local(os.environ.get("TMPDIR", "/tmp"))]
     probes.append(toolchain_probe(gpus=has_allocated_gpus()))
     if first:

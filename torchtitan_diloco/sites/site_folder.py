@@ -66,7 +66,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
         UserError: The island could not reach the hub from its site.
     """
     config = for_island(run.config, island)
-    site = next((table.site for table in config.islands if table.id == island), "")
+    site = config.site_of(island)
     profile = load_site(site, run.path) if site else None
     mirror = mirror_of(config, island)
     transport, written = config.transport, {}

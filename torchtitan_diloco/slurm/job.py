@@ -32,7 +32,7 @@ class Job:
 
         The default is one node with one rank per GPU, or one rank if there are no GPUs.
         """
-        size = next((table for table in config.islands if table.id == config.island.id), config.slurm)
+        size = config.table_of(config.island.id) or config.slurm
         return cls(config, profile, size.nodes or 1, size.ranks or profile.site.gpus_per_node or 1)
 
     @property

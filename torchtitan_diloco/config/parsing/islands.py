@@ -96,6 +96,11 @@ def for_island(config: RunConfig, number: int) -> RunConfig:
     return own
 
 
+def island_configs(config: RunConfig) -> list[RunConfig]:
+    """Return the configuration of each [[islands]] table, or only ``config`` if there are none."""
+    return [for_island(config, number) for number in config.table_ids] or [config]
+
+
 def _check(problems: Problems, islands: list[Island]) -> None:
     first: dict[int, str] = {}
     for i, island in enumerate(islands):

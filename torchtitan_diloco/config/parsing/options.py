@@ -38,12 +38,14 @@ def declared_options(setting: str, name: str) -> type | None:
 
 def default_options(table: str, options: type | None) -> dict[str, Any]:
     """Return the defaults by dotted key. They are compared too, since two versions of a plug-in may differ in them."""
+    if options is None:
+        return {}
     return {
         f"{table}.{field.name}": field.default
         if field.default_factory is MISSING
         else field.default_factory()
-        for field in (fields(options) if options else ())
-        if options and field.name not in required(options)
+        for field in fields(options)
+        if field.name not in required(options)
     }
 
 

@@ -66,6 +66,11 @@ class DataConfig:
     sources: list[DataSource] = field(default_factory=list)
     """Corpora to train on; none = TorchTitan's own loader with training.dataset."""
 
+    @property
+    def paths(self) -> list[str]:
+        """The path of each source."""
+        return [source.path for source in self.sources]
+
 
 @dataclass(kw_only=True, slots=True)
 class IslandConfig:

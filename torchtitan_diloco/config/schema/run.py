@@ -1,5 +1,6 @@
 """The whole configuration: one dataclass per TOML section under `RunConfig`, whose fields are the sections."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
@@ -107,3 +108,27 @@ class RunConfig:
     walltime: WalltimeConfig = field(default_factory=WalltimeConfig)
     slurm: SlurmConfig = field(default_factory=SlurmConfig)
     islands: list[IslandTable] = field(default_factory=list)
+
+    @property
+    def table_ids(self) -> list[int]:
+        """The ids of the [[islands]] tables, in the order of the file."""
+        return [table.id for table in self.islands]
+
+    @property
+    def island_ids(self) -> Sequence[int]:
+        """The ids of the [[islands]] tables, or without tables those below ``semi_sync.num_islands``."""
+        return self.table_ids or range(self.semi_sync.num_islands)
+
+    @property
+    def island_sync_every(self) -> int:
+        """This island's sync interval: its own if it has one, or else the run's."""
+        return self.island.own_sync_every or self.semi_sync.sync_every
+
+    def table_of(self, island: int) -> IslandTable | None:
+        """Return an island's [[islands]] table, if it has one."""
+        return next((table for table in self.islands if table.id == island), None)
+
+    def site_of(self, island: int) -> str:
+        """Return the site that an island's table names, or ""."""
+        table = self.table_of(island)
+        return table.site if table else ""

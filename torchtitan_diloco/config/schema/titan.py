@@ -268,6 +268,12 @@ class ParallelismConfig:
     spmd_backend: Literal["partial_dtensor", "full_dtensor", "spmd_types"] = "spmd_types"
     """How TorchTitan expresses sharding; new in TorchTitan 0.3."""
 
+    @property
+    def keeps_unsharded(self) -> bool:
+        """Whether FSDP keeps the gathered parameters from the forward pass until the backward pass."""
+        policy = self.fsdp_reshard_after_forward
+        return policy == "never" or (policy == "default" and self.pipeline_parallel_degree > 1)
+
 
 @dataclass(kw_only=True, slots=True)
 class CheckpointConfig:

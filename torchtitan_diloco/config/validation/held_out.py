@@ -3,7 +3,7 @@
 import os
 from contextlib import suppress
 
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
 from torchtitan_diloco.errors import Finding, UserError
 
@@ -14,7 +14,7 @@ _REMEDY = "use a separate corpus, or data.held_out"
 def held_out_warnings(config: RunConfig) -> list[Finding]:
     """Return a warning for each validation set that any island trains on, and if the islands' samples differ."""
     found = []
-    for own in _islands(config):
+    for own in island_configs(config):
         training, validation = own.training, own.validation
         if not validation.enable:
             continue
@@ -34,7 +34,7 @@ def held_out_warnings(config: RunConfig) -> list[Finding]:
 def _different_samples(config: RunConfig) -> list[Finding]:
     """Compare the islands' tables. Paths differ between sites, so `status` compares the data itself."""
     sizes, data, own_sources = {}, set(), set()
-    for table, own in zip(config.islands, _islands(config), strict=False):
+    for table, own in zip(config.islands, island_configs(config), strict=False):
         validation, p = own.validation, own.parallelism
         if not validation.enable:
             continue
@@ -71,16 +71,12 @@ def _different_samples(config: RunConfig) -> list[Finding]:
 def overlap_warnings(config: RunConfig, corpus: str, setting: str) -> list[Finding]:
     """Return a warning for each source that is ``corpus``, is a copy of it, or has an input file in common with it."""
     marks = _marks(corpus)
-    paths = dict.fromkeys(source.path for own in _islands(config) for source in own.data.sources)
+    paths = dict.fromkeys(source.path for own in island_configs(config) for source in own.data.sources)
     return [
         Finding(f"{setting}: {corpus} holds data of the training source {path}, {_CONSEQUENCE}", _REMEDY)
         for path in paths
         if marks & _marks(path)
     ]
-
-
-def _islands(config: RunConfig) -> list[RunConfig]:
-    return [for_island(config, table.id) for table in config.islands] or [config]
 
 
 def _marks(corpus: str) -> set[str]:

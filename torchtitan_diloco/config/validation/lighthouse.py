@@ -53,7 +53,7 @@ def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
     first = config.lighthouse.first_island
     if config.island.offline_timeout_s:
         yield Finding("island.offline_timeout_s: has no effect, because this run uses no hub", "remove it")
-    if first is not None and first not in ([each.id for each in config.islands] or range(sync.num_islands)):
+    if first is not None and first not in config.island_ids:
         yield Finding(
             f"lighthouse.first_island ({first}) is not one of this file's islands, and a new run waits for that island",
             "give the id of an island",

@@ -18,7 +18,7 @@ def broken_tables(config: RunConfig) -> Iterator[Broken]:
     """Yield each rule violation in an array entry."""
     yield from _present_beyond_the_shards(config)
     yield from _options_without_input(config)
-    yield from _twice("data.sources", "path", [source.path for source in config.data.sources], _place)
+    yield from _twice("data.sources", "path", config.data.paths, _place)
     if config.data.sources and not any(source.weight for source in config.data.sources):
         yield (
             ("data.sources[0].weight",),
@@ -37,7 +37,7 @@ def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
         except mirror.UsageError as error:
             valid.append("")  # it may hold a key, which no message quotes
             yield (f"{key}[{i}].remote",), str(error)
-    ids, taken = [table.id for table in config.islands], []
+    ids, taken = config.table_ids, []
     for i, island in enumerate(entry.island for entry in entries):
         if island is not None and (island in taken or island < 0 or (ids and island not in ids)):
             yield (f"{key}[{i}].island",), f"({island}) must be the id of an island that has no other mirror"

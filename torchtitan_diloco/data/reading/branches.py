@@ -71,7 +71,7 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
     if config.training.cooldown_tokens:
         yield from point.cooldown_warnings(config.optimizer.lr)
     sources = _ready_sources(config)
-    unchecked = {one.path for one in config.data.sources} - {one["path"] for one in sources.values()}
+    unchecked = set(config.data.paths) - {one["path"] for one in sources.values()}
     for name in () if checkpoint.initial_load_model_only else sorted(filter(is_present, unchecked)):
         yield Finding(
             f"{name} is not verified, so only the job can tell whether it keeps its position",

@@ -9,7 +9,7 @@ from pathlib import Path
 from torchtitan_diloco import assets
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.config.dump import shown
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.errors import Finding, UserError
@@ -157,7 +157,7 @@ def unverified_corpora(config: RunConfig) -> Iterator[Finding]:
 
 def initial_load_warnings(config: RunConfig) -> list[str]:
     """Return a warning for each part of its run's state that a branch cannot take from ``initial_load_path``."""
-    views = [for_island(config, table.id) for table in config.islands] or [config]
+    views = island_configs(config)
     if not any(view.checkpoint.initial_load_path for view in views):
         return []
     from torchtitan_diloco.data.reading.branches import branch_warnings  # slow: imports Arrow
