@@ -143,13 +143,18 @@ def checkpoints(folder: Path) -> list[Found]:
     )
 
 
+def complete_checkpoints(folder: Path) -> list[tuple[Path, CommitMarker]]:
+    """List the path and commit marker of each complete checkpoint in a folder, newest first."""
+    return [(one.path, one.seal) for one in checkpoints(folder) if one.seal]
+
+
 def step_of(path: Path) -> int:
     return int(path.name.rpartition("-")[2])
 
 
 def last_checkpoint(folder: str | Path) -> int | None:
     """Step of the newest complete checkpoint in a checkpoint folder."""
-    return next((one.seal.step for one in checkpoints(Path(folder)) if one.seal), None)
+    return next((marker.step for _, marker in complete_checkpoints(Path(folder))), None)
 
 
 def publish(unfinished: Path, target: Path) -> Path | None:

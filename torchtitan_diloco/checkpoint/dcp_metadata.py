@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 from torch.distributed.checkpoint._storage_utils import _storage_setup
+from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import TensorProperties
 
 from torchtitan_diloco.errors import UserError
@@ -32,6 +33,13 @@ def stored_keys(folder: str, setting: str) -> set[str]:
         raise UserError(
             f"{setting}: {folder}/.metadata cannot be read ({error}){'' if isinstance(error, OSError) else cause}"
         ) from error
+
+
+def first_failure(error: CheckpointException) -> tuple[int, str]:
+    """Return the lowest rank that failed, and the first line of its error."""
+    rank = min(error.failures)
+    reason, _ = error.failures[rank]
+    return rank, (str(reason).strip() or type(reason).__name__).splitlines()[0]
 
 
 def has_stacked_projections(folder: str) -> bool:

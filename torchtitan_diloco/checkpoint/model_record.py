@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 import xxhash
 
-from torchtitan_diloco.checkpoint.commit_marker import Files, checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import Files, complete_checkpoints
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.diloco import DataConfig
@@ -165,14 +165,14 @@ def resumed_record(config: RunConfig) -> ModelRecord | None:
 
     The record of a checkpoint of an earlier release is empty.
     """
-    found = checkpoints(island_folder(config) / config.checkpoint.folder) if config.checkpoint.enable else []
-    for one in found:
-        if one.seal:
-            try:
-                record = ModelRecord.read(one.path, one.seal.files, "checkpoint.folder", tokenizer=False)
-            except UserError:  # the island will report this checkpoint, and resume from an earlier one
-                continue
-            return record or ModelRecord({})
+    if not config.checkpoint.enable:
+        return None
+    for path, marker in complete_checkpoints(island_folder(config) / config.checkpoint.folder):
+        try:
+            record = ModelRecord.read(path, marker.files, "checkpoint.folder", tokenizer=False)
+        except UserError:  # the island will report this checkpoint, and resume from an earlier one
+            continue
+        return record or ModelRecord({})
     return None
 
 

@@ -16,7 +16,7 @@ from secrets import token_hex
 from typing import Any
 
 from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, UNFINISHED, checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, UNFINISHED, complete_checkpoints
 from torchtitan_diloco.durable import sync, write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.rollback_requests import (
@@ -81,7 +81,7 @@ def read_checkpoint(path: Path, step: int) -> Snapshot | None:
 
 def snapshots(folder: Path) -> list[Snapshot]:
     """List the complete checkpoints that have an outer state, newest first."""
-    found = (read_checkpoint(one.path, one.seal.step) for one in checkpoints(folder) if one.seal)
+    found = (read_checkpoint(path, marker.step) for path, marker in complete_checkpoints(folder))
     return [snapshot for snapshot in found if snapshot]
 
 
@@ -164,7 +164,7 @@ def discarded_on_request(run: Path, folder: Path) -> set[Path]:
 
 def has_returned_to(folder: Path, step: int) -> bool:
     """Return whether the newest checkpoint descends from a rollback to the island's ``step``."""
-    newest = next((one.path for one in checkpoints(folder) if one.seal), None)
+    newest = next((path for path, _ in complete_checkpoints(folder)), None)
     found = read_checkpoint(newest, step) if newest else None
     return found is not None and any(each.step == found.step for each in found.rollbacks)
 

@@ -23,6 +23,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
     UNFINISHED,
     CommitMarker,
     checkpoints,
+    complete_checkpoints,
     hashed,
     publish,
     set_aside,
@@ -187,7 +188,7 @@ class Saving:
         if self._ranks.rank != 0:
             return None
         try:
-            newest = max((one.seal.number for one in checkpoints(save.target.parent) if one.seal), default=0)
+            newest = max((marker.number for _, marker in complete_checkpoints(save.target.parent)), default=0)
             seal = CommitMarker(
                 step=save.step,
                 number=newest + 1,
@@ -235,7 +236,7 @@ class Saving:
             return False
         if self._delete_discarded(folder):
             return True
-        held = min(self._keep, sum(one.seal is not None for one in checkpoints(folder)))
+        held = min(self._keep, len(complete_checkpoints(folder)))
         if held < 2:
             return False
         self._keep = held - 1

@@ -197,9 +197,8 @@ def _select(run: Path, config: RunConfig, island: int | None, step: int | None, 
 def _complete_checkpoints(folder: Path, island: int | None) -> list[Checkpoint]:
     """List the complete checkpoints in a checkpoint folder, newest first."""
     return [
-        Checkpoint(island, one.seal.step, one.path, one.seal.files, _outer(one.path))
-        for one in commit_marker.checkpoints(folder)
-        if one.seal
+        Checkpoint(island, marker.step, path, marker.files, _outer(path))
+        for path, marker in commit_marker.complete_checkpoints(folder)
     ]
 
 

@@ -20,7 +20,8 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, SEAL, checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, SEAL, complete_checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import checkpoints as checkpoints  # a released name
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.checkpoint.rollbacks import DISCARDED
 from torchtitan_diloco.errors import UserError
@@ -118,14 +119,13 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
 def _newest_checkpoint(folder: Path) -> Path | None:
     """Find the newest complete checkpoint anywhere below the island's folder."""
     places = {seal.parent.parent for seal in folder.rglob(f"step-*/{SEAL}")}
-    found = [
-        one
+    numbers = {
+        path: marker.number
         for place in places
         if not {FOLDER, DISCARDED} & {*place.relative_to(folder).parts}
-        for one in checkpoints(place)
-    ]
-    complete = [one for one in found if one.seal]
-    return max(complete, key=lambda one: one.seal.number if one.seal else 0).path if complete else None
+        for path, marker in complete_checkpoints(place)
+    }
+    return max(numbers, key=lambda path: numbers[path], default=None)
 
 
 def _link(source: str, target: str) -> None:

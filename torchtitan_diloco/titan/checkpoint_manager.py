@@ -23,7 +23,7 @@ from torchtitan.tools import filesystem
 from torchtitan_diloco.checkpoint import rollbacks
 from torchtitan_diloco.checkpoint.branch_point import RECORD
 from torchtitan_diloco.checkpoint.commit_marker import CommitMarker
-from torchtitan_diloco.checkpoint.dcp_metadata import accept_newer_metadata, stored_keys
+from torchtitan_diloco.checkpoint.dcp_metadata import accept_newer_metadata, first_failure, stored_keys
 from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.checkpoint.empty_optimizer import has_trained, lacks_moments, zero_moments_if_empty
 from torchtitan_diloco.checkpoint.fused_weights import keep_qkv_sharded
@@ -413,8 +413,7 @@ class IslandCheckpointManager(WarmStart):
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
         except CheckpointException as error:
             stored_keys(checkpoint_id, "checkpoint.folder")  # raises if the metadata is the cause
-            rank, (reason, _) = min(error.failures.items(), key=lambda failure: failure[0])
-            what = (str(reason).strip() or type(reason).__name__).splitlines()[0]
+            rank, what = first_failure(error)
             raise UserError(
                 f"checkpoint.folder: {checkpoint_id} does not fit this model, optimizer and data (rank {rank}: {what}); "
                 "restore the previous settings, or choose another job.name"

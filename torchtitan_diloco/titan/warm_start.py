@@ -20,7 +20,7 @@ from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, broken
-from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
+from torchtitan_diloco.checkpoint.dcp_metadata import first_failure, stored_keys
 from torchtitan_diloco.checkpoint.initial_tensors import check_dcp, check_safetensors
 from torchtitan_diloco.checkpoint.milestones import FOLDER, is_milestone
 from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord
@@ -137,8 +137,8 @@ class WarmStart(CheckpointManager):
         try:
             super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
         except CheckpointException as error:
-            _, (reason, _) = min(error.failures.items(), key=lambda failure: failure[0])
-            what = (str(reason).strip() or type(reason).__name__).splitlines()[0].rstrip(".")
+            _, reason = first_failure(error)
+            what = reason.rstrip(".")
             raise UserError(
                 f"{PATH}: {checkpoint_id} is damaged, or not of the model that [model] names ({what})"
             ) from error

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.commit_marker import DELETED, UNFINISHED, checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import DELETED, UNFINISHED, complete_checkpoints
 from torchtitan_diloco.checkpoint.disk_space import little_space
 from torchtitan_diloco.observe.events import Trace
 
@@ -34,7 +34,7 @@ class DiskWatch:
     def _shortage(self) -> str:
         assert self._trace.folder is not None
         if self._folder.is_dir():
-            needed = next((one.seal.nbytes for one in checkpoints(self._folder) if one.seal), 0)
+            needed = next((marker.nbytes for _, marker in complete_checkpoints(self._folder)), 0)
             passing = (*self._folder.glob(f"{UNFINISHED}*/*"), *self._folder.glob(f"{DELETED}*/*"))
             # The save in progress, and the checkpoint that it replaces, occupy the space that is asked for.
             free = self._free(self._folder) + sum(path.stat().st_size for path in passing)
