@@ -56,6 +56,7 @@ RANK = {
     "durable": 1,
     "durations": 1,
     "errors": 1,
+    "paths": 1,
     "process": 1,
     "runtime": 1,
     "standalone": 1,

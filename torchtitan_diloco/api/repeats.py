@@ -14,6 +14,7 @@ from torchtitan_diloco.config.parsing.expansion import as_written
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.paths import files_below
 
 
 def is_earlier_starting_file(file: Path, text: str, recipe: str) -> bool:
@@ -82,9 +83,7 @@ def replace_export(old: Path, new: Path, overwrite: bool, inputs: Mapping[str, s
 
     ``inputs`` are the run's `model_inputs`, which are never replaced.
     """
-    had, has = (
-        {str(file.relative_to(top)) for file in top.rglob("*") if file.is_file()} for top in (old, new)
-    )
+    had, has = ({str(file.relative_to(top)) for file in files_below(top)} for top in (old, new))
     equal, _, _ = filecmp.cmpfiles(old, new, has, shallow=False)
     if set(equal) == has:
         return

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from torchtitan_diloco.checkpoint.commit_marker import checkpoints
 from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.units import size
 
 SAVE_MARGIN = 1.2
@@ -23,9 +24,7 @@ def space_shortage(folder: Path, nbytes: int, keep: int, free: int | None = None
     there = [one.seal.nbytes for one in checkpoints(folder) if one.seal]
     nbytes, held, count = there[0] if there else nbytes, sum(there), max(keep, 1) + 1
     if free is None:
-        free = shutil.disk_usage(
-            next(path for path in (folder, *folder.absolute().parents) if path.exists())
-        ).free
+        free = shutil.disk_usage(nearest_there(folder)).free
     if count * nbytes <= free + held:
         return ""
     return Finding(

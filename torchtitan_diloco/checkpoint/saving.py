@@ -34,6 +34,7 @@ from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.outer import OuterParts, State
 from torchtitan_diloco.checkpoint.rollbacks import DISCARDED, discarded_checkpoints
 from torchtitan_diloco.errors import NO_ROOM, refused_by_disk, unwritable
+from torchtitan_diloco.paths import files_below
 
 logger = logging.getLogger(__name__)
 
@@ -176,7 +177,7 @@ class Saving:
 
     def _own(self, folder: Path) -> set[str]:
         """Return the files this rank hashes: its own, plus the shared files on rank 0."""
-        names = (str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
+        names = (str(path.relative_to(folder)) for path in files_below(folder))
         return {
             name
             for name in names

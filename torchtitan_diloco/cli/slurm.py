@@ -24,6 +24,7 @@ from torchtitan_diloco.errors import Finding, UserError, unwritable
 from torchtitan_diloco.net.reachability import missing_rendezvous
 from torchtitan_diloco.observe.reading import current_step, read_island, read_state
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.observe.summary.stored import by_island
 from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
 from torchtitan_diloco.sites.network import broken_at, broken_transport, config_at, kind_at, sites_of
 from torchtitan_diloco.slurm import client
@@ -284,11 +285,7 @@ def of_run(command: Status | Drain | Cancel) -> None:
     places = (here, Path("outputs") / command.run)
     folder = next((place for place in places if any(place.glob("island-*"))), places[0])
     prefix = job_name(folder, "")
-    jobs: dict[int, list[client.Queued]] = {
-        int(path.name.removeprefix("island-")): []
-        for path in folder.glob("island-*")
-        if path.name[7:].isdigit()
-    }
+    jobs: dict[int, list[client.Queued]] = {island: [] for island, _ in by_island(folder)}
     for job in client.queued():
         if job.name.startswith(prefix) and job.name.removeprefix(prefix).isdigit():
             jobs.setdefault(int(job.name.removeprefix(prefix)), []).append(job)

@@ -18,6 +18,7 @@ from torchtitan_diloco.data.tokens.listing import only_token_files
 from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
 from torchtitan_diloco.errors import FULL, UserError, refused_by_disk, unwritable
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
+from torchtitan_diloco.paths import files_below
 from torchtitan_diloco.titan import cpu
 
 Format = Literal["dcp", "hf", "safetensors"]
@@ -104,7 +105,7 @@ def export(
                     chat == "transformers",
                 )
                 done.for_transformers = (folder / "config.json").is_file()
-            done.bytes = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
+            done.bytes = sum(file.stat().st_size for file in files_below(folder))
     except OSError as error:
         raise unwritable(to, error, "--output") from None
     except Exception as error:

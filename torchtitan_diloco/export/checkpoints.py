@@ -32,7 +32,7 @@ from torchtitan_diloco.hub.storage.ownership import STATE, owner_of
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
-from torchtitan_diloco.observe.summary.stored import load_hub_state
+from torchtitan_diloco.observe.summary.stored import island_folders, load_hub_state
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.lineage import tokens_of
@@ -203,7 +203,7 @@ def _complete_checkpoints(folder: Path, island: int | None) -> list[Checkpoint]:
 
 
 def _island_folders(run: Path, config: RunConfig, island: int | None, required: bool) -> dict[int, Path]:
-    folders = {int(p.name[7:]): p for p in run.glob("island-*") if p.name[7:].isdigit() and p.is_dir()}
+    folders = island_folders(run)
     if not folders and required:
         raise UserError(
             f"RUN: {run} holds no islands; give the folder of a run, <job.dump_folder>/<job.name>"

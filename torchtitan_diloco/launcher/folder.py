@@ -19,7 +19,8 @@ from typing import Any
 from torchtitan_diloco import __version__
 from torchtitan_diloco.durable import lock_file, write_whole
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.observe.reading import EventTail, read_island, read_state
+from torchtitan_diloco.observe.reading import read_island, read_state, run_events
+from torchtitan_diloco.observe.summary.stored import island_folders
 
 logger = logging.getLogger(__name__)
 
@@ -106,15 +107,13 @@ class RunFolder:
         states: dict[int, str] = {}
         amended: set[str] = set()
         begun, budgets = False, []
-        for island in self.path.glob("island-*"):
-            number = island.name.removeprefix("island-")
-            if number.isdigit() and island.is_dir():
-                state = read_state(island)
-                states[int(number)] = state.state if state else ""
-                figures = read_island(island)
-                begun |= any(island.rglob("*step-*")) or figures.step > 0  # incomplete checkpoints count too
-                amended |= figures.amended
-                budgets += [figures.budget[::-1]] if figures.budget else []
+        for number, island in island_folders(self.path).items():
+            state = read_state(island)
+            states[number] = state.state if state else ""
+            figures = read_island(island)
+            begun |= any(island.rglob("*step-*")) or figures.step > 0  # incomplete checkpoints count too
+            amended |= figures.amended
+            budgets += [figures.budget[::-1]] if figures.budget else []
         config, budget = self.path / CONFIG, max(budgets)[1] if budgets else None
         try:
             run = json.loads((self.path / RUN).read_text(encoding="utf-8"))
@@ -186,8 +185,7 @@ class RunFolder:
             yield
         except UserError:
             with suppress(OSError):  # the refusal is what the user needs to see
-                logs = (EventTail(file).read() for file in self.path.glob("island-*/events.jsonl"))
-                if not any(e["event"] in _TAKING_PART and e["t"] >= began for events in logs for e in events):
+                if not any(e["event"] in _TAKING_PART and e["t"] >= began for e in run_events(self.path)):
                     for path, content in files.items():
                         write_whole(path, [content])
             raise

@@ -27,6 +27,7 @@ from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.launcher.folder import CONFIG, HUB_STATE
 from torchtitan_diloco.net.rollbacks import CANNOT_SKIP, History, RollbackRequest, Target
 from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.summary.stored import island_folders
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import Rollback, rolled_back, to_json, unsupported
 
@@ -44,10 +45,7 @@ class LocalRollback:
         if config is not None and not run.is_dir():
             require_expanded(config, [DUMP_FOLDER])
             self._run, self._hub = run_folder(config), folder_of(config)
-        islands = {
-            p: p.name.removeprefix("island-") for p in sorted(self._run.glob("island-*")) if p.is_dir()
-        }
-        self._islands = {int(number): path for path, number in islands.items() if number.isdecimal()}
+        self._islands = island_folders(self._run)
         if not self._islands:
             raise UserError(
                 f"RUN: {self._run} holds no island of a run; give <job.dump_folder>/<job.name>, the run's TOML file or "

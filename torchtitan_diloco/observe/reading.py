@@ -70,6 +70,12 @@ class EventTail:
         return complete.splitlines()
 
 
+def run_events(run: Path) -> Iterator[dict[str, Any]]:
+    """Yield the events in a run folder, one island after another."""
+    for log in run.glob("island-*/events.jsonl"):
+        yield from EventTail(log).read()
+
+
 def complete_length(lines: bytes) -> int:
     """Return the length without a partly written last line. A whole JSON object needs no final newline."""
     end = lines.rfind(b"\n") + 1

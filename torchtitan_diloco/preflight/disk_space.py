@@ -13,9 +13,9 @@ from torchtitan_diloco.checkpoint.milestones import FOLDER, milestones
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.planning.model_size import parameter_count
 from torchtitan_diloco.planning.resources import checkpoint_size, island_milestones
-from torchtitan_diloco.preflight.paths import nearest_there
 from torchtitan_diloco.preflight.rows import Probe, Row, output_of
 from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Folder, Site

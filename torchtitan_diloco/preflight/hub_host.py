@@ -11,6 +11,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.hub.storage.ownership import STATE, folder_of
 from torchtitan_diloco.outer.merge.cost import merge_s
+from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.planning.hub_load import hub_load
 from torchtitan_diloco.planning.merging import merge_cost
@@ -35,7 +36,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
 
     config, parameters, cores = scenario.config, scenario.parameters, scenario.merge_threads
     interval_s = (min if config.semi_sync.traits.hub_clock else max)(i.compute_s for i in scenario.islands)
-    load, host, folder = hub_load(scenario, interval_s), os.uname().nodename, _existing(folder_of(config))
+    load, host, folder = hub_load(scenario, interval_s), os.uname().nodename, nearest_there(folder_of(config))
     threads = speed.merge_threads()
     merge_cpu_s, merge_wall_s = _merge_times(replace(scenario, merge_threads=threads))
     rows = [
@@ -158,8 +159,3 @@ def _capacity(scenario: Scenario, host: str, folder: Path) -> list[Row]:
 
 def _row(name: str, place: str, seen: str, outcome: Outcome = "ok", remedy: str = "") -> Row:
     return Row(name, "here", place, outcome, seen, "" if outcome == "ok" else remedy)
-
-
-def _existing(folder: Path) -> Path:
-    """Return the folder, or the nearest one above it that exists."""
-    return next(each for each in (folder.absolute(), *folder.absolute().parents) if each.exists())

@@ -17,9 +17,10 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.accelerator import has_allocated_gpus
 from torchtitan_diloco.island.lifecycle.lease import outlives_its_job
+from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.preflight.fabric import node_fabric_probes
 from torchtitan_diloco.preflight.memory import node_memory_probe, slurm_number
-from torchtitan_diloco.preflight.paths import nearest_there, why_not_written
+from torchtitan_diloco.preflight.paths import why_not_written
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.software import driver_runs, inspect, version_rows
 from torchtitan_diloco.preflight.toolchain import toolchain_probe

@@ -10,6 +10,7 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.units import size
 
@@ -50,11 +51,6 @@ def why_not_written(folder: Path) -> str:
         for path in filter(None, (made, name)):
             with contextlib.suppress(OSError):
                 os.unlink(path)
-
-
-def nearest_there(path: Path) -> Path:
-    """The path itself, or the closest folder above it that exists."""
-    return next(place for place in (path.absolute(), *path.absolute().parents) if place.exists())
 
 
 def _tokenizer(config: RunConfig) -> Probe:

@@ -20,6 +20,7 @@ from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.stamp import SHARED_FOLDER
 from torchtitan_diloco.data.tokens.listing import FILE_LIST, Location, companions, find_files, is_token_source
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.paths import files_below
 from torchtitan_diloco.sites.load import Profile
 
 TRIES, PAUSE_S = 6, 5.0
@@ -66,9 +67,8 @@ class Files:
     def of(cls, path: Path) -> "Files":
         """List a folder tree, a file, or token files with their companions. Raise UserError if a file is missing."""
         if path.is_dir():
-            found = [file for file in sorted(path.rglob("*")) if file.is_file()]
             # Stamps are valid only where they were written.
-            found = [file for file in found if SHARED_FOLDER not in file.relative_to(path).parts]
+            found = [file for file in files_below(path) if SHARED_FOLDER not in file.relative_to(path).parts]
             return cls(
                 path, f"/{path.resolve().name}", {str(f.relative_to(path)): f.stat().st_size for f in found}
             )

@@ -16,13 +16,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
+from torchtitan_diloco.paths import files_below
+
 MAX_BYTES = 2 << 30
 """Largest cache that is kept. Saving it delays the end of the job, and some sites' local disks are in RAM."""
 
 
 def save(caches: Path, archive: Path) -> str:
     """Replace the archive atomically with the contents of ``caches``. Return a message for the log, or ""."""
-    files = sorted(file for file in caches.rglob("*") if file.is_file())
+    files = files_below(caches)
     if not files:
         return ""
     if sum(file.stat().st_size for file in files) > MAX_BYTES:

@@ -21,7 +21,7 @@ from torchtitan_diloco.launcher.folder import HUB_STATE, DataIdentity
 from torchtitan_diloco.launcher.launch import DEVICE_DEFAULTS, Dependencies, Request, launch
 from torchtitan_diloco.launcher.server import LocalServer
 from torchtitan_diloco.launcher.supervisor import Phase, Supervisor
-from torchtitan_diloco.observe.reading import EventTail
+from torchtitan_diloco.observe.reading import run_events
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
@@ -183,7 +183,7 @@ class _StopAtFirstFailure:
 def _has_diverged(folder: Path) -> bool:
     """Whether a run that ended badly raised the alert, had a loss or weights that were not finite, or was rejected."""
     run = read_folders(folder)
-    events = (event for log in folder.glob("island-*/events.jsonl") for event in EventTail(log).read())
+    events = run_events(folder)
     return (
         has_diverged(run)
         or any(

@@ -10,6 +10,7 @@ from torchtitan_diloco.data.preparing.formats import format_suffix, is_binary_fi
 from torchtitan_diloco.data.preparing.tables import datasets_files
 from torchtitan_diloco.data.splits import without_topics
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.paths import is_pattern as is_pattern  # a released name of this module
 
 DATASET_PREFIX = "hf:"
 _HIDDEN = re.compile(r"\..*|__MACOSX|__pycache__", re.IGNORECASE)
@@ -36,10 +37,6 @@ _EVALUATION = re.compile(
 
 def is_dataset_name(given: str | Path) -> bool:
     return str(given).startswith(DATASET_PREFIX) and not os.path.exists(given)
-
-
-def is_pattern(given: str | Path) -> bool:
-    return bool(re.search(r"[*?[]", str(given))) and not os.path.exists(given)
 
 
 def matches(pattern: str | Path) -> list[Path]:

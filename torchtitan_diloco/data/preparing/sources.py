@@ -17,11 +17,11 @@ from torchtitan_diloco.data.preparing.inputs import (
     dataset_files,
     folder_files,
     is_dataset_name,
-    is_pattern,
     is_skipped,
     matches,
 )
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.paths import is_pattern
 
 BATCH_CHARACTERS = 1 << 20
 BATCH_DOCUMENTS = 4096

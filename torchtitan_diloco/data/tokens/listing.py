@@ -16,6 +16,7 @@ from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.megatron import is_megatron, megatron_paths
 from torchtitan_diloco.data.splits import without_topics
 from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.paths import is_pattern
 
 SETTING = "data.sources.path"
 FORMATS = {".bin": "Megatron", ".ds": "datatrove", ".npy": "NumPy"}
@@ -25,7 +26,6 @@ COMPANIONS = {".bin": (".idx",), ".ds": (".ds.index", ".ds.metadata", ".ds.loss"
 FILE_LIST = "token_files"
 """Start of the name of a source's file list; see ``file_list``."""
 
-_WILDCARD = re.compile(r"[*?[]")
 _MEGATRON_CACHE = re.compile(r"(doc|document|sample|shuffle|dataset)_(idx|index)\.npy$")
 _UNFINISHED = re.compile(
     r".*\.(partial|part|filepart|incomplete|crdownload|download|aria2|gstmp)"
@@ -56,9 +56,9 @@ class Location:
             return cls(given.parent, prefix[1].name, is_single=True)
         if os.path.isdir(given):
             return cls(given, "")
-        if not _is_pattern(given):
+        if not is_pattern(given):
             return cls(given.parent, (prefix[1] if is_megatron(given) else given).name, is_single=True)
-        fixed = list(takewhile(lambda part: not _is_pattern(part), given.parts))
+        fixed = list(takewhile(lambda part: not is_pattern(part), given.parts))
         while os.path.isdir(Path(*given.parts[: len(fixed) + 1])):  # a folder may have brackets in its name
             fixed.append(given.parts[len(fixed)])
         return cls(Path(*fixed), Path(*given.parts[len(fixed) :]).as_posix())
@@ -83,7 +83,7 @@ def is_token_source(path: str | Path) -> bool:
             if not os.path.lexists(Path(path, FILE_NAME)):
                 return any(file.suffix in (*FORMATS, ".idx") for file in _below(Path(path)))
         return False
-    return Path(path).suffix in FORMATS or _is_pattern(path)
+    return Path(path).suffix in FORMATS or is_pattern(path)
 
 
 def reads_token_files(source: DataSource) -> bool:
@@ -170,10 +170,6 @@ def _require_one_kind(path: str | Path, what: str, examples: Mapping[Any, Path],
             f"{setting}: {path} mixes {what} ({', '.join(map(str, examples.values()))}); select the files with a "
             "glob pattern"
         )
-
-
-def _is_pattern(path: str | Path) -> bool:
-    return bool(_WILDCARD.search(str(path))) and not os.path.exists(path)
 
 
 def _matches(place: Location) -> Iterator[Path]:

@@ -87,3 +87,8 @@ def by_island(folder: Path, suffix: str = "") -> Iterator[tuple[int, Path]]:
     for path in folder.glob(f"island-*{suffix}"):
         if match := re.fullmatch("island-([0-9]+)", path.name.removesuffix(suffix)):
             yield int(match[1]), path
+
+
+def island_folders(run: Path) -> dict[int, Path]:
+    """Return the islands' folders in a run folder, by id."""
+    return {island: path for island, path in sorted(by_island(run)) if path.is_dir()}

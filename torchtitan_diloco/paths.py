@@ -1,0 +1,20 @@
+"""Find files and folders."""
+
+import os
+import re
+from pathlib import Path
+
+
+def files_below(folder: Path) -> list[Path]:
+    """List the files in a folder and its subfolders, sorted."""
+    return sorted(path for path in folder.rglob("*") if path.is_file())
+
+
+def nearest_there(path: Path) -> Path:
+    """The path itself, or the closest folder above it that exists."""
+    return next(place for place in (path.absolute(), *path.absolute().parents) if place.exists())
+
+
+def is_pattern(given: str | Path) -> bool:
+    """Return whether a path has wildcards, and is not the name of an existing file or folder."""
+    return bool(re.search(r"[*?[]", str(given))) and not os.path.exists(given)
