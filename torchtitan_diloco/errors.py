@@ -107,13 +107,18 @@ class Replaced(Resumable):
     """Another hub has taken over this hub's folder."""
 
 
+def os_reason(error: OSError) -> str:
+    """Return the system's message without the number and the path, or else the error's own text."""
+    return error.strerror or str(error)
+
+
 def unwritable(path: Path, error: OSError, setting: str = "job.dump_folder") -> UserError:
     """Build the error for an unwritable run, island or hub folder."""
     if error.errno in FULL:
         why, remedy = "the disk is full", f"free some space or set {setting} to a writable folder"
     else:
         why, remedy = (
-            (error.strerror or str(error)).lower(),
+            os_reason(error).lower(),
             f"make it writable, or set {setting} to another folder",
         )
     return UserError(f"{setting}: cannot write {path}: {why}; {remedy}")
@@ -132,6 +137,13 @@ def refused_by_disk(error: BaseException) -> OSError | None:
 def may_pass(error: BaseException) -> bool:
     """Return whether the error comes from a file system or network, so that a restart may succeed."""
     return any(isinstance(cause, Absent | OSError) for cause in causes(error))
+
+
+def error_chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield the error, then the one that it was raised from, and so on."""
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
 
 
 def causes(error: BaseException) -> Iterator[BaseException]:

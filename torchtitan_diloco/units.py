@@ -1,4 +1,6 @@
-"""Format sizes and durations for people."""
+"""Format sizes, durations and lists for people."""
+
+from collections.abc import Sequence
 
 SIZE_UNITS = ((1e15, "PB"), (1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
 TIME_UNITS = ((86400, "days"), (3600, "h"), (60, "min"), (1, "s"))
@@ -25,6 +27,12 @@ def duration(seconds: float) -> str:
     if 0 < seconds < 0.1:
         return f"{_significant(seconds * 1e3, 2):g} ms"
     return f"{_significant(seconds, 3):g} s"
+
+
+def first_names(names: Sequence[str], count: int) -> str:
+    """Format the first ``count`` names and the number of remaining ones."""
+    shown = ", ".join(names[:count])
+    return f"{shown} and {len(names) - count} more" if len(names) > count else shown
 
 
 def _significant(value: float, digits: int) -> float:

@@ -133,8 +133,7 @@ def _settings_rows(resolved: Resolved, island: int, until: float) -> list[Row]:
     print_findings([each for each in found if each.severity != "error"])
     return [
         Row("settings", "here", str(resolved.path), "fail", each.message, each.remedy)
-        for each in found
-        if each.severity == "error"
+        for each in findings.errors_in(found)
     ]
 
 

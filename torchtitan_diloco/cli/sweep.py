@@ -28,6 +28,7 @@ from torchtitan_diloco.observe.views.terminal import grids, warning_lines, wide_
 from torchtitan_diloco.sweep.grid import SEED_KEYS, Arm, Point, expand, parse_axes, read_arms
 from torchtitan_diloco.sweep.results import Results
 from torchtitan_diloco.sweep.trials import FINAL, RunNames, Trial, require_same_data, shared_state, train
+from torchtitan_diloco.units import first_names
 
 
 @dataclass(kw_only=True, slots=True)
@@ -166,9 +167,8 @@ def _require_valid(options: SweepOptions, overrides: Sequence[str], points: Sequ
         for problem in _problems(options, [*overrides, *point.overrides]):
             labels[problem.removeprefix(f"{COMMAND_LINE}: ")].append(point.label)
     lines = []
-    for problem, (first, *others) in labels.items():
-        more = f" and {len(others)} more" if others else ""
-        lines.append(problem if len(others) + 1 == len(points) else f"point {first}{more}: {problem}")
+    for problem, names in labels.items():
+        lines.append(problem if len(names) == len(points) else f"point {first_names(names, 1)}: {problem}")
     if repeated := [label for label, n in Counter(point.label for point in points).items() if n > 1]:
         lines.append(f"--arms: two points are called {repeated[0]}; rename an arm")
     if lines:

@@ -88,7 +88,7 @@ def main(argv: list[str]) -> int:
             continue
         found = findings.check(resolved)
         checked.append((resolved, found))
-        problems += [f"{file}: {finding}" for finding in found if finding.severity == "error"]
+        problems += [f"{file}: {finding}" for finding in findings.errors_in(found)]
     if problems:
         raise ConfigError(list(dict.fromkeys(problems)))
     console = Console(file=sys.stdout, highlight=False, soft_wrap=True)
@@ -106,7 +106,7 @@ def main(argv: list[str]) -> int:
 
 def problems_of(resolved: Resolved) -> list[str]:
     """Return the errors that loading does not find: those of the sites, the model, the corpora and the paths."""
-    return [finding for finding in findings.check(resolved) if finding.severity == "error"]
+    return list(findings.errors_in(findings.check(resolved)))
 
 
 def _summary(config: RunConfig) -> Text:

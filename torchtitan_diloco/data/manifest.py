@@ -10,7 +10,7 @@ import msgspec
 
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.missing_corpus import remedy
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import Finding, UserError, os_reason
 from torchtitan_diloco.outer.schema import Natural
 
 FORMAT_VERSION = 1
@@ -155,7 +155,7 @@ def load_manifest(path: str | Path, *, setting: str = "data.sources.path") -> Ma
         return found
     except OSError as error:
         if not isinstance(error, (FileNotFoundError, NotADirectoryError)):
-            raise UserError(f"{setting}: cannot read {file}: {error.strerror or error}") from error
+            raise UserError(f"{setting}: cannot read {file}: {os_reason(error)}") from error
         raise UserError(f"{setting}: no prepared corpus at {path}: {remedy(path)}") from error
     except (ValueError, RecursionError) as error:
         raise UserError(

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.errors import Absent, UserError, os_reason
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _REGION = (ctypes.c_void_p, ctypes.c_size_t)
@@ -72,9 +72,7 @@ def reading(path: Path, setting: str) -> Iterator[None]:
     except FileNotFoundError as error:
         raise Absent(f"{setting}: {error.filename or path} is missing; copy it again") from error
     except OSError as error:
-        raise UserError(
-            f"{setting}: cannot read {error.filename or path}: {error.strerror or error}"
-        ) from error
+        raise UserError(f"{setting}: cannot read {error.filename or path}: {os_reason(error)}") from error
 
 
 def prefetch(view: npt.NDArray[Any]) -> None:

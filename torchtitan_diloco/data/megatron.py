@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.mapping import map_file
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.errors import Absent, UserError, os_reason
 
 MAGIC = b"MMIDIDX\x00\x00"
 HEADER = struct.Struct("<9sQBQQ")
@@ -66,7 +66,7 @@ def read_index(path: Path, *, setting: str = "data.sources.path", read_ahead: bo
             head = file.read(HEADER.size)
         size = path.stat().st_size
     except OSError as error:
-        raise UserError(f"{setting}: cannot read {path}: {error.strerror or error}") from error
+        raise UserError(f"{setting}: cannot read {path}: {os_reason(error)}") from error
     if len(head) < HEADER.size or not head.startswith(MAGIC):
         raise UserError(
             f"{setting}: {path} is not the index of a Megatron corpus (it does not begin with MMIDIDX)"

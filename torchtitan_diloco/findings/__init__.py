@@ -118,7 +118,11 @@ def _apply(one: Check, subject: Subject, purpose: Purpose) -> Iterator[Finding]:
         )
 
 
+def errors_in(findings: Iterable[Finding]) -> list[Finding]:
+    return [finding for finding in findings if finding.severity == "error"]
+
+
 def require_no_errors(findings: Iterable[Finding]) -> None:
     """Raise ConfigError with the errors among the findings, if there are any."""
-    if errors := [finding for finding in findings if finding.severity == "error"]:
+    if errors := errors_in(findings):
         raise ConfigError([*errors])

@@ -16,7 +16,7 @@ import httpx
 import msgspec
 
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import UserError, error_chain
 from torchtitan_diloco.net.auth_tokens import read_private
 from torchtitan_diloco.net.http_client import make_client
 from torchtitan_diloco.observe.logs import hush_clients
@@ -135,13 +135,11 @@ def _request(setting: str, path: str, timeout_s: float, body: dict[str, object] 
 
 def _cause(error: BaseException) -> str:
     """Describe a failed request without the error's own text, which may quote the URL."""
-    cause: BaseException | None = error
-    while cause is not None:
+    for cause in error_chain(error):
         if isinstance(cause, ssl.SSLCertVerificationError):
             return "its certificate is not trusted; set SSL_CERT_FILE to its authority's file"
         if isinstance(cause, OSError) and cause.strerror:
             return cause.strerror
-        cause = cause.__cause__ or cause.__context__
     return type(error).__name__
 
 

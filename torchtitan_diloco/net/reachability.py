@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.errors import Unanswered, UserError
+from torchtitan_diloco.errors import Unanswered, UserError, os_reason
 from torchtitan_diloco.process import LAUNCHER_PID
 
 WAIT_S = 30.0
@@ -41,7 +41,7 @@ def why_unreachable(address: str, timeout_s: float = TRY_S) -> str:
     try:
         socket.create_connection(place, timeout=timeout_s).close()
     except OSError as error:
-        return error.strerror or str(error)
+        return os_reason(error)
     return ""
 
 

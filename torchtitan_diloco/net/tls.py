@@ -3,7 +3,7 @@
 import ssl
 from pathlib import Path
 
-from torchtitan_diloco.errors import Finding, Unanswered, UserError
+from torchtitan_diloco.errors import Finding, Unanswered, UserError, error_chain
 
 OUT_OF_DATE = {9: "is not valid yet", 10: "has expired"}
 """OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
@@ -81,9 +81,9 @@ def distrust(
 
     The error is `Unanswered` if the certificate is only out of date, which needs no change on the client.
     """
-    while error is not None:
-        if isinstance(error, ssl.SSLCertVerificationError):
-            if fault := OUT_OF_DATE.get(error.verify_code):
+    for cause in error_chain(error):
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            if fault := OUT_OF_DATE.get(cause.verify_code):
                 return Unanswered(
                     f"the certificate of {url} {fault}; run `torchtitan-diloco hub renew` on the hub's host, and "
                     "check the clocks of both machines"
@@ -92,12 +92,11 @@ def distrust(
             return UserError(
                 Finding(
                     f"{setting}: the certificate of {url} failed verification against {checked} "
-                    f"({error.verify_message})",
+                    f"({cause.verify_message})",
                     "give the file of the authority that signed the hub's certificate, and "
                     "use an address that the hub's certificate names",
                 )
             )
-        error = error.__cause__ or error.__context__
     return None
 
 

@@ -2,6 +2,8 @@
 
 from typing import TypeVar
 
+from torchtitan_diloco.errors import causes
+
 E = TypeVar("E", bound=BaseException)
 
 
@@ -11,12 +13,6 @@ def drop_tracebacks(error: E) -> E:
     An exception stored in a future or a local variable forms a reference cycle with its traceback. The cycle keeps the
     variables of every calling frame alive, and TorchTitan disables automatic garbage collection.
     """
-    pending: list[BaseException | None] = [error]
-    seen: set[int] = set()
-    while pending:
-        current = pending.pop()
-        if current is not None and id(current) not in seen:
-            seen.add(id(current))
-            current.__traceback__ = None
-            pending += [current.__cause__, current.__context__]
+    for cause in causes(error):
+        cause.__traceback__ = None
     return error

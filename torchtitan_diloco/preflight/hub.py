@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import httpx
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import Finding, UserError, error_chain
 from torchtitan_diloco.net.auth_tokens import read_token
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header, make_client
 from torchtitan_diloco.net.tls import client_context, distrust
@@ -221,6 +221,5 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None
 
 def _cause(error: BaseException) -> str:
     """Describe the OS error at the root of the exception chain."""
-    while (cause := error.__cause__ or error.__context__) is not None:
-        error = cause
-    return why(error)
+    *_, root = error_chain(error)
+    return why(root)

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import Finding, UserError, os_reason
 from torchtitan_diloco.hub.storage.ownership import STATE, folder_of
 from torchtitan_diloco.outer.merge.cost import merge_s
 from torchtitan_diloco.paths import nearest_there
@@ -46,7 +46,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
         byte_s = speed.time_transfers(is_encrypted=bool(config.syncer.cert))
     except OSError as error:
         remedy = "allow TCP connections to 127.0.0.1 on this host, and check that TMPDIR is writable"
-        return [*rows, _row("transfers", host, error.strerror or str(error), "fail", remedy)]
+        return [*rows, _row("transfers", host, os_reason(error), "fail", remedy)]
     rows += [
         _row(
             "transfers",
@@ -59,7 +59,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
         written = speed.time_writes(folder, min(speed.WRITE_BYTES, shutil.disk_usage(folder).free // 4 + 1))
     except OSError as error:
         remedy = "set hub.dir to a folder that you can write"
-        return [*rows, _row("writes", str(folder), error.strerror or str(error), "fail", remedy)]
+        return [*rows, _row("writes", str(folder), os_reason(error), "fail", remedy)]
     rows.append(_row("writes", str(folder), f"{size(1 / written.wall_s)}/s"))
     if not is_run_known:
         seen = (

@@ -10,6 +10,7 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.errors import os_reason
 from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.units import size
@@ -46,7 +47,7 @@ def why_not_written(folder: Path) -> str:
         os.replace(made, name)
         return "" if Path(name).read_bytes() == b"preflight\n" else "a test file was corrupted when read back"
     except OSError as error:
-        return f"cannot be written: {(error.strerror or str(error)).lower()}"
+        return f"cannot be written: {os_reason(error).lower()}"
     finally:
         for path in filter(None, (made, name)):
             with contextlib.suppress(OSError):

@@ -26,7 +26,7 @@ from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
 from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.config.schema.fields import kinds
 from torchtitan_diloco.config.validation.errors import CONTROL, DEFAULT, Problems
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import UserError, os_reason
 from torchtitan_diloco.sites.schema import Site
 
 SHIPPED = Path(__file__).parent
@@ -111,7 +111,7 @@ def _read(file: Path) -> Iterator[tuple[str, Any, Origin]]:
     try:
         text = file.read_text(encoding="utf-8-sig", errors="replace")
     except OSError as error:
-        raise UserError(f"{file}: cannot be read: {(error.strerror or str(error)).lower()}") from None
+        raise UserError(f"{file}: cannot be read: {os_reason(error).lower()}") from None
     try:
         document, lines = tomli.loads(text), key_lines(text)
     except ValueError as error:

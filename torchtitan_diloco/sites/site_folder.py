@@ -19,6 +19,7 @@ from torchtitan_diloco.config.timeouts import HUB_ONLY, OFFLINE_S
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.listening import url_of
+from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.sites.load import Profile, folders, load_site
 from torchtitan_diloco.sites.network import broken_transport, kind_at, mirror_of, sites_of
 from torchtitan_diloco.standalone.forward import ADDRESS_FILE
@@ -265,4 +266,4 @@ def _argument(path: str, expand: bool = False) -> str:
 
 
 def _comment(text: str) -> str:
-    return "# " + "".join(character if character.isprintable() else " " for character in text)
+    return "# " + printable(text)

@@ -33,6 +33,7 @@ from torchtitan_diloco.titan.api import CheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.model_check import check_branch
 from torchtitan_diloco.titan.shape import shape_of
+from torchtitan_diloco.units import first_names
 
 logger = logging.getLogger(__name__)
 
@@ -185,7 +186,7 @@ class WarmStart(CheckpointManager):
 
 def some(names: Sequence[str]) -> str:
     """Format the first name and the number of remaining ones."""
-    return names[0] + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+    return first_names(names, 1)
 
 
 def require_checkpoint(folder: Path, in_hf: bool) -> None:

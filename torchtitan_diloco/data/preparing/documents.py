@@ -23,7 +23,7 @@ from torchtitan_diloco.data.preparing.formats import (
     reject_row,
 )
 from torchtitan_diloco.data.preparing.tables import table_texts
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import UserError, os_reason
 
 __all__ = ["JSONL_SUFFIXES", "DocumentReader"]
 
@@ -59,7 +59,7 @@ class DocumentReader:
             self._raw = open(path, "rb")  # noqa: SIM115 - closed by __exit__
             self.compression = detect_compression(self._raw.peek(16), path)
         except OSError as error:
-            raise UserError(f"{setting}: cannot read {path}: {error.strerror or error}") from error
+            raise UserError(f"{setting}: cannot read {path}: {os_reason(error)}") from error
         self._stream = decompressed(self._raw, self.compression)
 
     def __enter__(self) -> "DocumentReader":

@@ -48,7 +48,7 @@ from torchtitan_diloco.data.preparing.writer import MAX_SEQ_LEN, CorpusWriter, r
 from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once
 from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
 from torchtitan_diloco.durable import write_whole
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.errors import Absent, UserError, os_reason
 
 logger = logging.getLogger(__name__)
 
@@ -327,7 +327,7 @@ def _existing(target: Path, job: _Job) -> Manifest:
 def _output_problem(error: OSError, target: Path, setting: str) -> str:
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return f"{setting}: not enough space to write {target} ({error.strerror}); free some space or give a folder elsewhere"
-    return f"{setting}: cannot write {target}: {error.strerror or error} ({error.filename})"
+    return f"{setting}: cannot write {target}: {os_reason(error)} ({error.filename})"
 
 
 def _is_large(job: _Job, chunks: Sequence[Chunk]) -> bool:

@@ -18,7 +18,7 @@ from torchtitan_diloco.data.preparing.tokenizer_files import (
     VOCABULARY_FILES,
     read_config,
 )
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.errors import Absent, UserError, os_reason
 from torchtitan_diloco.titan.utils import tokenizer_class
 
 if TYPE_CHECKING:
@@ -56,9 +56,7 @@ def _hash_files(folder: Path, setting: str) -> str:
     try:
         content = {name: hashlib.sha256((folder / name).read_bytes()).hexdigest() for name in used}
     except OSError as error:
-        raise UserError(
-            f"{setting}: cannot read the tokenizer in {folder}: {error.strerror or error}"
-        ) from error
+        raise UserError(f"{setting}: cannot read the tokenizer in {folder}: {os_reason(error)}") from error
     config = read_config(folder / "tokenizer_config.json", setting)
     special = {key: config[key] for key in (*SPECIAL_KEYS, "added_tokens_decoder") if config.get(key)}
     return hashlib.sha256(json.dumps([content, special], sort_keys=True).encode()).hexdigest()

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.errors import Absent, UserError, os_reason
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
@@ -64,7 +64,7 @@ def read_config(file: Path, setting: str) -> dict[str, Any]:
         config = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
     except OSError as error:
         raise UserError(
-            f"{setting}: cannot read the tokenizer in {file.parent}: {error.strerror or error}"
+            f"{setting}: cannot read the tokenizer in {file.parent}: {os_reason(error)}"
         ) from error
     except (ValueError, RecursionError) as error:
         raise UserError(f"{setting}: {file} is not JSON ({error})") from error

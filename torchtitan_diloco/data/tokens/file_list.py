@@ -21,6 +21,7 @@ from torchtitan_diloco.data.tokens.formats import TokenFile, reading
 from torchtitan_diloco.data.tokens.listing import SETTING, Location
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.units import first_names
 
 logger = logging.getLogger(__name__)
 FORMAT = 1
@@ -116,10 +117,9 @@ class FileList:
         return f"`torchtitan-diloco data verify {shlex.quote(str(self._path))} --update`"
 
     def _problem(self, verb: str, names: set[str], remedy: str) -> str:
-        shown = ", ".join(sorted(names)[:_NAMED])
-        more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
+        shown = first_names(sorted(names), _NAMED)
         return (
-            f"{self._setting}: {self._path} {verb} {shown}{more}, compared with {self._stored()}; {remedy}. If the "
+            f"{self._setting}: {self._path} {verb} {shown}, compared with {self._stored()}; {remedy}. If the "
             f"change is intended, run {self._update}, but a run cannot resume on a corpus whose tokens have changed "
             "(docs/guides/data.md#change-the-data-of-a-run)"
         )

@@ -9,6 +9,7 @@ from pathlib import Path
 from torchtitan_diloco.data.tokens.formats import TokenFile
 from torchtitan_diloco.data.tokens.listing import unfinished_copies
 from torchtitan_diloco.data.tokens.statistics import MODULUS
+from torchtitan_diloco.units import first_names
 
 MOST_ZEROS = 1 << 16
 """Padding with the id 0 is shorter than this. In a small file, the limit is a tenth of the ids."""
@@ -75,5 +76,4 @@ def _totals(files: Iterable[TokenFile]) -> tuple[int, ...]:
 
 
 def _named(paths: Iterable[Path]) -> str:
-    names = sorted(map(str, paths))
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if names[_NAMED:] else "")
+    return first_names(sorted(map(str, paths)), _NAMED)
