@@ -7,7 +7,7 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import psutil
 
@@ -55,25 +55,33 @@ def _address_of(name: str, found: Iterable[Any]) -> str:
 
 
 def _require_one_host(setting: str, lighthouse: str) -> None:
-    host = urlsplit(lighthouse if "//" in lighthouse else f"http://{lighthouse}").hostname or ""
-    try:
-        local = all(_is_loopback(str(entry[4][0])) for entry in socket.getaddrinfo(host, None))
-    except OSError:
-        local = False
-    if not local:
+    if not resolves_to_loopback(split_address(lighthouse).hostname or ""):
         raise UserError(
             f"{setting}: peers on other machines would connect to themselves, and the Lighthouse ({lighthouse}) is remote; "
             "give the address or the interface by which they reach this machine"
         )
 
 
+def resolves_to_loopback(host: str) -> bool:
+    """Return whether ``host`` resolves, and only to loopback addresses."""
+    try:
+        return all(_is_loopback(str(entry[4][0])) for entry in socket.getaddrinfo(host, None))
+    except OSError:
+        return False
+
+
 def _is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address.split("%")[0]).is_loopback
 
 
+def split_address(address: str) -> SplitResult:
+    """Split a URL or HOST:PORT. Raises ValueError."""
+    return urlsplit(address if "//" in address else f"http://{address}")
+
+
 def route_to(address: str) -> str:
     """The local address from which ``address`` (a URL) is reached; no packet is sent."""
-    parts = urlsplit(address if "//" in address else f"http://{address}")
+    parts = split_address(address)
     if not parts.hostname or not parts.port:
         raise UserError(f"lighthouse.address = {address}: write it as http://HOST:PORT")
     try:

@@ -2,6 +2,7 @@
 
 import ipaddress
 import socket
+from urllib.parse import SplitResult
 
 from torchtitan_diloco.errors import UserError
 
@@ -50,7 +51,17 @@ def privileged_port_remedy(port: int) -> str:
 
 
 def url_of(host: str, port: int, scheme: str = "http") -> str:
-    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+    return f"{scheme}://{bracketed(host)}:{port}"
+
+
+def bracketed(host: str) -> str:
+    """Return the host as it is written before a port: an IPv6 address is in brackets."""
+    return f"[{host}]" if ":" in host else host
+
+
+def port_of(url: SplitResult) -> int:
+    """Return the port of an HTTP or HTTPS URL. Raises ValueError."""
+    return url.port or (443 if url.scheme == "https" else 80)
 
 
 def is_loopback(host: str) -> bool:

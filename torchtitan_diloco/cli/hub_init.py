@@ -19,7 +19,7 @@ from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.hub.spool_mirrors import uses_rclone
 from torchtitan_diloco.island.edition_change import require_stored_settings
-from torchtitan_diloco.listening import is_loopback, lacks_privilege, privileged_port_remedy
+from torchtitan_diloco.listening import is_loopback, lacks_privilege, port_of, privileged_port_remedy
 from torchtitan_diloco.net.alert_receivers import check_receivers
 from torchtitan_diloco.sites.load import folders
 from torchtitan_diloco.sites.site_folder import COMMANDS, site_folder
@@ -148,7 +148,7 @@ def _address_warnings(run: Resolved) -> list[str]:
     bind, urls = run.config.syncer.bind, [urlsplit(url) for url in run.config.transport.urls]
     host, _, port = bind.rpartition(":")
     found = []
-    if urls and int(port) not in [url.port or (443 if url.scheme == "https" else 80) for url in urls]:
+    if urls and int(port) not in [port_of(url) for url in urls]:
         found.append(f"no address in transport.urls has the port of hub.bind ({bind})")
     if is_loopback(host) and not all(is_loopback(url.hostname or "") for url in urls):
         found.append(f'hub.bind ({bind}) accepts only local connections; "0.0.0.0:{port}" accepts all')

@@ -28,7 +28,7 @@ from torchtitan_diloco.hub.heartbeat import Heartbeat
 from torchtitan_diloco.hub.restarts import supervise
 from torchtitan_diloco.launcher.checks import require_torchft
 from torchtitan_diloco.launcher.rendezvous import join_timeout_s
-from torchtitan_diloco.listening import is_loopback
+from torchtitan_diloco.listening import bracketed, is_loopback
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.net.reachability import host_and_port, needs_hub
 from torchtitan_diloco.observe.logs import log_to_stderr
@@ -154,7 +154,7 @@ def _with_file(options: LighthouseOptions, run: Resolved, given: set[str]) -> Li
         if place is None:
             raise UserError(f"lighthouse.address = {section.address}: write it as http://HOST:PORT")
         host, port = place
-        options = replace(options, bind=f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+        options = replace(options, bind=f"{bracketed(host)}:{port}")
     if "heartbeat_timeout_ms" not in given:
         options = replace(options, heartbeat_timeout_ms=round(1000 * section.heartbeat_timeout_s))
     if "join_timeout_ms" not in given:

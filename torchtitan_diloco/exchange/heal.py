@@ -133,4 +133,4 @@ def _download(
 def _here(coming: Mapping[str, Upload]) -> int:
     """Count the received bytes."""
     uploads = list(coming.values())
-    return sum(u.nbytes - sum(stop - start for start, stop in u.missing()) for u in uploads)
+    return sum(upload.arrived_bytes for upload in uploads)

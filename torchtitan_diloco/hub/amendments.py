@@ -11,6 +11,7 @@ from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.net.amendments import ROUTE, AmendRequest, Entry, Listing
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import body_of
+from torchtitan_diloco.net.validation import decoded
 from torchtitan_diloco.outer.amendment_requests import describe, new_request_id
 
 logger = logging.getLogger(__name__)
@@ -32,10 +33,7 @@ class Amendments:
         return JSONResponse(msgspec.to_builtins(listing))
 
     async def _request(self, request: Request) -> Response:
-        try:
-            changes = msgspec.json.decode(await body_of(request, REQUEST_LIMIT), type=AmendRequest).changes
-        except (ValueError, RecursionError) as error:
-            raise RequestError("malformed", f"invalid amendment: {error}") from None
+        changes = decoded(await body_of(request, REQUEST_LIMIT), AmendRequest, "amendment").changes
         if self._is_relay:
             raise RequestError(
                 "malformed", 'no setting can be changed in a live run with semi_sync.method = "gossip"'

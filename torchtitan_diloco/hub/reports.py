@@ -26,6 +26,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import body_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.reports import ROUTE, membership_report, report_folder
+from torchtitan_diloco.net.validation import decoded
 from torchtitan_diloco.observe.summary.model import ACTIVE, UNVERSIONED, HubState, IslandReport, Run
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
 from torchtitan_diloco.observe.summary.stored import (
@@ -186,10 +187,7 @@ class Reports:
 
     def _accept(self, sender: Member, body: bytes, may_be_late: bool = False) -> None:
         """Take a report, which ``may_be_late`` if a mirror has carried it. Raises RequestError."""
-        try:
-            report = msgspec.json.decode(body, type=IslandReport)
-        except (ValueError, RecursionError) as error:
-            raise RequestError("malformed", f"invalid report: {error}") from None
+        report = decoded(body, IslandReport, "report")
         if report.summary.origin is not None:
             report.summary.package_version = report.summary.package_version or UNVERSIONED
         known = self._latest.get(sender.island)

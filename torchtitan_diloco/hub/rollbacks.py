@@ -15,6 +15,7 @@ from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, TICK_S, Service
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import body_of
 from torchtitan_diloco.net.rollbacks import CANNOT_SKIP, ROUTE, History, RollbackRequest, Target
+from torchtitan_diloco.net.validation import decoded
 from torchtitan_diloco.outer.description import leases_of
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import is_discarded, rollbacks_of, rolled_back, unsupported
@@ -53,10 +54,7 @@ class Rollbacks:
         return JSONResponse(msgspec.to_builtins(await self._history(await self._milestones())))
 
     async def _roll_back(self, request: Request) -> Response:
-        try:
-            asked = msgspec.json.decode(await body_of(request, MESSAGE_LIMIT), type=RollbackRequest)
-        except (ValueError, RecursionError) as error:
-            raise RequestError("malformed", f"invalid rollback: {error}") from None
+        asked = decoded(await body_of(request, MESSAGE_LIMIT), RollbackRequest, "rollback")
         async with self._lock:
             milestones = await self._milestones()
             try:

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import urlsplit
 
+from torchtitan_diloco.address import split_address
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.launcher.folder import CONFIG
 from torchtitan_diloco.launcher.processes import Child
@@ -200,5 +200,5 @@ def require_reachable(address: str, setting: str, command: str, wait_s: float = 
 
 def is_loopback(address: str) -> bool:
     """Whether the address can only be reached from this machine, so every peer is here."""
-    host = urlsplit(address if "//" in address else f"http://{address}").hostname or ""
+    host = split_address(address).hostname or ""
     return host in ("localhost", "::1") or host.startswith("127.")

@@ -46,6 +46,11 @@ def body_threads(scope: Scope) -> BodyThreads | None:
     return threads
 
 
+def peer_of(request: Request) -> str:
+    """Return the client's address, or "" if it is unknown."""
+    return request.client.host if request.client else ""
+
+
 def length_of(request: Request, limit: int) -> int:
     """Return the declared body length without reading the body. Raises RequestError."""
     length = whole(request.headers.get("content-length", ""), "the length of the body")

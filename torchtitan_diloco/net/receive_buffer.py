@@ -94,5 +94,10 @@ class Upload:
         return [*gaps, (at, self.nbytes)] if at < self.nbytes else gaps
 
     @property
+    def arrived_bytes(self) -> int:
+        """Number of bytes that have arrived."""
+        return self.nbytes - sum(stop - start for start, stop in self.missing())
+
+    @property
     def complete(self) -> bool:
         return not self.missing()

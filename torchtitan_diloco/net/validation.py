@@ -2,13 +2,17 @@
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeVar
+
+import msgspec
 
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.description import parse_description
 from torchtitan_diloco.outer.schema import LARGEST
 
 DEEPEST = 16  # maximum nesting depth
+
+T = TypeVar("T")
 
 
 def message(body: bytes) -> dict[str, Any]:
@@ -31,6 +35,14 @@ def message(body: bytes) -> dict[str, Any]:
     if level:
         raise RequestError("malformed", f"the body has more than {DEEPEST} levels")
     return data
+
+
+def decoded(body: bytes, schema: type[T], name: str) -> T:
+    """Parse JSON as ``schema``. Raises RequestError, which calls the message ``name``."""
+    try:
+        return msgspec.json.decode(body, type=schema)
+    except (ValueError, RecursionError) as error:
+        raise RequestError("malformed", f"invalid {name}: {error}") from None
 
 
 def children(value: Any) -> list[Any]:

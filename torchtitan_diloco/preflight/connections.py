@@ -4,6 +4,8 @@ import socket
 import time
 from pathlib import Path
 
+from torchtitan_diloco.listening import bracketed
+
 CONNECT_S = 2.5
 ANSWER_S = 2.5
 Place = tuple[str, int]
@@ -32,7 +34,7 @@ def why(error: BaseException) -> str:
 
 def written(place: Place) -> str:
     host, port = place
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"{bracketed(host)}:{port}"
 
 
 def ephemeral() -> str:

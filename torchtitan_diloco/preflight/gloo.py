@@ -5,11 +5,10 @@ import threading
 import time
 from dataclasses import dataclass, replace
 
-from torchtitan_diloco.address import advertised
+from torchtitan_diloco.address import advertised, resolves_to_loopback
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Unanswered
-from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.reachability import host_and_port, moved_address
 from torchtitan_diloco.preflight.connections import Place, connect, ephemeral, why, written
 from torchtitan_diloco.preflight.pair import PURPOSES, ProbeListener, UnexpectedPeer, greet
@@ -107,9 +106,9 @@ def _own_address(host: str, run: RunConfig, peers: list[Peer]) -> Row:
     remedy = (
         "set island.advertise to the address, or the interface, by which the other islands reach this machine"
     )
-    if run.semi_sync.num_islands == 1 or not _is_loopback(host):
+    if run.semi_sync.num_islands == 1 or not resolves_to_loopback(host):
         return Row("own address", "here", host, "ok", "advertised to peers")
-    elsewhere = any(peer.advertise and not _is_loopback(peer.advertise) for peer in peers)
+    elsewhere = any(peer.advertise and not resolves_to_loopback(peer.advertise) for peer in peers)
     sites = {table.site for table in run.islands if table.site}
     if elsewhere or len(sites) > 1:
         return Row(
@@ -117,14 +116,6 @@ def _own_address(host: str, run: RunConfig, peers: list[Peer]) -> Row:
         )
     seen = "a loopback address: valid only if all islands run on this machine"
     return Row("own address", "here", host, "warn", seen, remedy)
-
-
-def _is_loopback(host: str) -> bool:
-    """Return whether ``host`` resolves, and only to loopback addresses."""
-    try:
-        return all(is_loopback(str(entry[4][0]).split("%")[0]) for entry in socket.getaddrinfo(host, None))
-    except OSError:
-        return False
 
 
 def _unknown(config: RunConfig, host: str, count: int) -> Row:

@@ -11,6 +11,7 @@ import httpx
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError, error_chain
+from torchtitan_diloco.listening import port_of
 from torchtitan_diloco.net.auth_tokens import read_token
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header, make_client
 from torchtitan_diloco.net.tls import client_context, distrust
@@ -67,7 +68,7 @@ def hub_probes(config: RunConfig) -> list[Probe]:
 
 def _probe(config: RunConfig, url: str) -> Probe:
     parts = urlsplit(url)
-    port = parts.port or (443 if parts.scheme == "https" else 80)
+    port = port_of(parts)
     remedy = (
         f"open outgoing TCP to {parts.hostname}:{port} at this site's firewall and incoming at the hub's, set HTTPS_PROXY "
         "if the site has a proxy, or start the hub (`torchtitan-diloco hub serve`)"

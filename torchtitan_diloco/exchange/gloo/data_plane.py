@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torchtitan_diloco.exchange.gloo.process_group import make_group_class
 from torchtitan_diloco.exchange.peer.effects import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
-from torchtitan_diloco.listening import bind
+from torchtitan_diloco.listening import bind, bracketed
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.kernels import buffer_pool
@@ -62,7 +62,7 @@ def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore
         timeout=timeout,
         **older_backend,
     )
-    return store, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return store, f"{bracketed(host)}:{port}"
 
 
 def _arrived(receives: Iterable[_Receive]) -> int:

@@ -21,6 +21,7 @@ from torchft.process_group import ManagedProcessGroup, ProcessGroupGloo, create_
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
 from torchtitan_diloco.exchange.collectives import Cost, Lockstep, first_line
 from torchtitan_diloco.exchange.gloo.process_group import group_on
+from torchtitan_diloco.listening import bracketed
 from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
@@ -197,7 +198,7 @@ class ManagedLockstep(Lockstep):
             store_port=int(port),
             lighthouse_addr=lighthouse.address,
             replica_id=f"island_{island.id}",
-            hostname=f"[{host}]" if ":" in host else host,
+            hostname=bracketed(host),
             heartbeat_interval=timedelta(seconds=lighthouse.heartbeat_interval_s),
             init_sync=False,
             checkpoint_transport=NoTransport(),

@@ -285,7 +285,7 @@ class SlotExchange:
         if offer.merged is None:
             into = self._session.published.storage.new_payload(offer.header.fragment, slot, record.nbytes)
             offer.merged = Upload(record.nbytes, into)
-        self.traffic.expect(slot, sum(stop - start for start, stop in offer.merged.missing()))
+        self.traffic.expect(slot, offer.merged.nbytes - offer.merged.arrived_bytes)
         try:
             self._connection.get(
                 place or f"/slots/{slot}/result", offer.merged, partial(self._moved, slot, "received")

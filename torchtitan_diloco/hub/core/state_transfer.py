@@ -220,7 +220,7 @@ class StateUploads:
     def received(self) -> int:
         """Bytes that have arrived of the states being uploaded."""
         uploads = [upload for coming in self._coming.values() for upload in coming.values()]
-        return sum(u.nbytes - sum(stop - start for start, stop in u.missing()) for u in uploads)
+        return sum(upload.arrived_bytes for upload in uploads)
 
     def drop(self, member: Member) -> None:
         self._coming.pop(member, None)

@@ -31,7 +31,7 @@ class Submission:
     def wait_until(self, now: float, limit: float, stall_s: float) -> float:
         """Return how long to wait for the upload: until it stalls, and not at all if it cannot finish by ``limit``."""
         assert self.upload is not None
-        arrived = self.upload.nbytes - sum(stop - start for start, stop in self.upload.missing())
+        arrived = self.upload.arrived_bytes
         if arrived > self._arrived:
             self._arrived = arrived
             self._progress_s = now - self.received

@@ -29,7 +29,15 @@ from torchtitan_diloco.hub.http.status import status_of
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, Kind, RequestError
-from torchtitan_diloco.net.http_body import body_of, chunk_of, problem, query, shared_json, take_chunk
+from torchtitan_diloco.net.http_body import (
+    body_of,
+    chunk_of,
+    peer_of,
+    problem,
+    query,
+    shared_json,
+    take_chunk,
+)
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header
 from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.net.hub_protocol import Admit, Heartbeat, Leave, PollLog, PollRounds
@@ -156,7 +164,7 @@ class Service:
     # ---- every request ---------------------------------------------------------------------------------------------
 
     async def _answer(self, handler: Handler, who: frozenset[str], request: Request) -> Response:
-        headers, peer = request.headers, request.client.host if request.client else ""
+        headers, peer = request.headers, peer_of(request)
         try:
             self.access.check(who, headers.get(ISLAND), headers.get("authorization"), peer)
             if who is ISLANDS and headers.get(RUN) != as_header(self._run_id):

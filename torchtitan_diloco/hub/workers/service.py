@@ -30,7 +30,7 @@ from torchtitan_diloco.hub.storage.result_files import FOLDER, ResultFiles
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.net.auth_tokens import digest as hashed
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.http_body import body_of, problem, take_chunk
+from torchtitan_diloco.net.http_body import body_of, peer_of, problem, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, ISLAND, RUN, as_header
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -398,7 +398,3 @@ def epoch_of(start: str) -> int:
     """Parse the epoch from a ``START`` header; -1 if missing or invalid."""
     number = start.partition(" ")[0]
     return int(number) if number.isascii() and number.isdigit() and len(number) < 16 else -1
-
-
-def peer_of(request: Request) -> str:
-    return request.client.host if request.client else ""
