@@ -59,6 +59,7 @@ from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
+from torchtitan_diloco.titan.tensors import model_parameters
 from torchtitan_diloco.titan.train_timeout import TrainTimeout
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 from torchtitan_diloco.titan.upstream_loader import partition_training_data
@@ -283,7 +284,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.trace.step = self.step
         self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
         self._load_step.trained(self.step)
-        self.trial.after_step(began, (p for part in self.model_parts for p in part.parameters()))
+        self.trial.after_step(began, model_parameters(self.model_parts))
         try:
             self._continue_after(self.method.after_inner_step(self.step, self.tokens_per_step))
         except Resumable as stopped:

@@ -10,6 +10,7 @@ from torchtitan_diloco.errors import NotLearning
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.titan.tensors import model_parameters
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +39,7 @@ class LearningCheck:
 
     def __init__(self, replica: Replica, group: IslandGroup, sync_every: int, uses_graphs: bool) -> None:
         self._optimizers = replica.optimizers
-        self._parameters = [p for part in replica.model_parts for p in part.parameters() if p.requires_grad]
+        self._parameters = [p for p in model_parameters(replica.model_parts) if p.requires_grad]
         self._group = group
         self._interval = sync_every * math.ceil(MIN_STEPS / sync_every)
         self._uses_graphs = uses_graphs

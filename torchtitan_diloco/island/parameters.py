@@ -23,7 +23,7 @@ from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat
 from torchtitan_diloco.outer.sharded import Extent
-from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout
+from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout, modules_of_type
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -55,7 +55,7 @@ class IslandParameters:
     ) -> None:
         self.group = group
         model_parts = list(model_parts)
-        self._sharded = [m for part in model_parts for m in part.modules() if isinstance(m, FSDPModule)]
+        self._sharded = modules_of_type(model_parts, FSDPModule)
         self._local: dict[str, CanonicalTensor] = {}
         problems, holdings = [], {}
         for canonical in canonical_layout(model_parts):

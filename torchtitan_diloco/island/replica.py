@@ -13,7 +13,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
 
 from torchtitan_diloco.island.parameters import local_part
-from torchtitan_diloco.titan.tensors import model_tensors
+from torchtitan_diloco.titan.tensors import model_parameters, model_tensors, modules_of_type
 from torchtitan_diloco.titan.utils import init_optim_state
 
 Average = Callable[[torch.Tensor], None]
@@ -36,7 +36,7 @@ class Replica:
         Returns False without FSDP, if a module has parameter groups on several meshes (torch rejects the hook under expert
         parallelism), or if a step has several backward passes (each would send a full gradient).
         """
-        units = [m for part in self.model_parts for m in part.modules() if isinstance(m, FSDPModule)]
+        units = modules_of_type(self.model_parts, FSDPModule)
         if self.backwards > 1 or not all(isinstance(part, FSDPModule) for part in self.model_parts):
             return False
         try:
@@ -52,10 +52,9 @@ class Replica:
     def average_gradients(self, average: Average) -> None:
         """Average all gradients of this rank through one flat buffer for each dtype."""
         grads: dict[torch.dtype, list[torch.Tensor]] = {}
-        for part in self.model_parts:
-            for parameter in part.parameters():
-                if parameter.grad is not None:
-                    grads.setdefault(parameter.grad.dtype, []).append(local_part(parameter.grad))
+        for parameter in model_parameters(self.model_parts):
+            if parameter.grad is not None:
+                grads.setdefault(parameter.grad.dtype, []).append(local_part(parameter.grad))
         for dtype in sorted(grads, key=str):
             flat = torch.cat([grad.reshape(-1) for grad in grads[dtype]])
             average(flat)
@@ -132,12 +131,10 @@ class Replica:
         Without a backward pass, a chunked loss leaves the head's unit in its forward pass. The next step would then reduce
         the units in a different order than an island that did not evaluate.
         """
-        for part in self.model_parts:
-            for module in part.modules():
-                if isinstance(module, FSDPModule):
-                    if module._get_fsdp_state()._is_root:  # None until the first forward pass
-                        module.reset_iter_state()
-                    module.reshard()
+        for module in modules_of_type(self.model_parts, FSDPModule):
+            if module._get_fsdp_state()._is_root:  # None until the first forward pass
+                module.reset_iter_state()
+            module.reshard()
 
 
 def _bytes_of(tensor: torch.Tensor) -> memoryview:

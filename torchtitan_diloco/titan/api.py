@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 from torchtitan.distributed import utils as dist_utils
 
+from torchtitan_diloco.titan.tensors import model_parameters
 from torchtitan_diloco.titan.version import V04, require_supported_pair
 
 require_supported_pair()
@@ -79,7 +80,8 @@ def local_batch_size(trainer: Trainer) -> int:
 
 def gradient_norm(trainer: Trainer) -> torch.Tensor:
     """Return the norm of the island's gradients on the device, without changing finite ones. All ranks must call it."""
-    parameters, dims = [p for part in trainer.model_parts for p in part.parameters()], trainer.parallel_dims
+    parameters = list(model_parameters(trainer.model_parts))
+    dims = trainer.parallel_dims
     if V04:
         return trainer.engine.optim.gradient_clipper.clip_grad_norm_(
             parameters, math.inf, parallelism_context=dims

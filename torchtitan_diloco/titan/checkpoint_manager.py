@@ -41,6 +41,7 @@ from torchtitan_diloco.observe.rollback_requests import run_folder_of
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
 from torchtitan_diloco.titan.model_check import check_resume
+from torchtitan_diloco.titan.tensors import model_parameters
 from torchtitan_diloco.titan.upstream_loader import RankData
 from torchtitan_diloco.titan.warm_start import WarmStart, names_in
 
@@ -304,7 +305,7 @@ class IslandCheckpointManager(WarmStart):
         if choice.seal is not None and choice.seal.step > 0:
             self.exclude_from_loading += self._missing_states(choice.seal.step, choice.seal.states)
         if self._ranks.rank == 0 and not self.load_only:
-            parameters = sum(p.numel() for part in self.states[MODEL].model for p in part.parameters())
+            parameters = sum(p.numel() for p in model_parameters(self.states[MODEL].model))
             nbytes = int(parameters * self._config.bytes_per_parameter)
             if words := space_shortage(folder, nbytes, self.keep_latest_k):
                 logger.warning("%s", words)

@@ -16,6 +16,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.titan.tensors import model_parameters
 
 
 class GraphSafeTrainer(Trainer):
@@ -34,6 +35,6 @@ class GraphSafeTrainer(Trainer):
         loss = super().forward_backward_step(**tree_map_only(torch.Tensor, torch.clone, batch))
         # By default, TorchTitan 0.4 captures all passes of a step together, and attaches their gradients itself.
         if getattr(training, "cuda_graph_per_microbatch_group", True):
-            parameters = (p for part in self.model_parts for p in part.parameters())
+            parameters = model_parameters(self.model_parts)
             self._gradients = [(p, p.grad) for p in parameters if p.grad is not None]
         return loss

@@ -15,6 +15,7 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
 from torchtitan.models.deepseek_v3.mtp import MTPLoss
 
+from torchtitan_diloco.checkpoint.staging import local
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.version import V04
 
@@ -58,7 +59,7 @@ class CrossEntropyWithZLoss(CrossEntropyLoss):
             return loss
         with spmd.no_typecheck():
             penalty = _gradient_only(
-                self.weight * z_loss(_local(pred), _local(labels), _vocabulary_group(pred))
+                self.weight * z_loss(local(pred), local(labels), _vocabulary_group(pred))
             )
             if isinstance(loss, DTensor):
                 penalty = DTensor.from_local(penalty, loss.device_mesh, loss.placements)
@@ -102,7 +103,3 @@ def _vocabulary_group(logits: torch.Tensor) -> dist.ProcessGroup | None:
 def _gradient_only(value: torch.Tensor) -> torch.Tensor:
     """Return zeros that have the gradient of ``value``."""
     return value - value.detach()
-
-
-def _local(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.to_local() if isinstance(tensor, DTensor) else tensor

@@ -1,9 +1,9 @@
 """The loss under pipeline parallelism, where TorchTitan reports -1 on every stage but the last."""
 
 import torch
-from torch.distributed.tensor import DTensor
 from torchtitan.distributed import utils as dist_utils
 
+from torchtitan_diloco.checkpoint.staging import local
 from torchtitan_diloco.titan.api import ParallelDims
 
 
@@ -12,8 +12,8 @@ def last_stage_loss(loss: torch.Tensor, dims: ParallelDims, has_last_stage: bool
 
     A sum rather than a broadcast, because the schedule decides which rank holds the last stage.
     """
-    local = (loss.to_local() if isinstance(loss, DTensor) else loss).detach().float().reshape(())
+    own = local(loss).detach().float().reshape(())
     shared: torch.Tensor = dist_utils.dist_sum_tensor(
-        local if has_last_stage else torch.zeros_like(local), dims.get_mesh("pp")
+        own if has_last_stage else torch.zeros_like(own), dims.get_mesh("pp")
     )
     return shared

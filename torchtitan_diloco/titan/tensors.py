@@ -6,7 +6,7 @@ They are those of TorchTitan 0.3. Version 0.4 renames some modules and stacks th
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
@@ -17,6 +17,8 @@ from torchtitan_diloco.checkpoint.staging import local
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import canonical_fqn
 from torchtitan_diloco.titan.version import V04
+
+M = TypeVar("M")
 
 _EXPERTS = {"w13.weight": ("w1_EFD", "w3_EFD"), "w2.weight": ("w2_EDF",)}
 _GPT_OSS_EXPERTS = {
@@ -77,6 +79,17 @@ class CanonicalTensor:
         """Copy ``values``, sharded like the result of `of`, into ``tensor``."""
         view = self.view(tensor)
         view.copy_(local(values).view_as(view))
+
+
+def model_parameters(model_parts: Iterable[nn.Module]) -> Iterator[nn.Parameter]:
+    """Yield the parameters of this rank's pipeline stages."""
+    for part in model_parts:
+        yield from part.parameters()
+
+
+def modules_of_type(model_parts: Iterable[nn.Module], kind: type[M]) -> list[M]:
+    """List the modules of one class in this rank's pipeline stages."""
+    return [module for part in model_parts for module in part.modules() if isinstance(module, kind)]
 
 
 def model_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:

@@ -12,6 +12,7 @@ from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.cpu.device import accelerator_present
 from torchtitan_diloco.titan.cpu.init import make_init_independent_of_sharding
 from torchtitan_diloco.titan.model_registry import comm_backend
+from torchtitan_diloco.titan.tensors import modules_of_type
 from torchtitan_diloco.titan.version import V04
 
 if V04:
@@ -84,10 +85,8 @@ def adapt_model(model_parts: Collection[nn.Module]) -> None:
     """
     if accelerator_present():
         return
-    for part in model_parts:
-        for module in part.modules():
-            if isinstance(module, FSDPModule):
-                module.set_force_sum_reduction_for_comms(True)
+    for module in modules_of_type(model_parts, FSDPModule):
+        module.set_force_sum_reduction_for_comms(True)
 
 
 def _keeps_bfloat16(training: Any, user_set: Collection[str]) -> bool:

@@ -12,6 +12,7 @@ from torchtitan.models.common.moe import MoE
 from torchtitan.models.deepseek_v4.moe import DeepSeekV4Router
 
 from torchtitan_diloco.checkpoint.staging import local
+from torchtitan_diloco.titan.tensors import modules_of_type
 
 SETTING = "the hash routing tables (give all islands the same checkpoint.initial_load_path)"
 
@@ -43,7 +44,6 @@ def seed_tables(model: Any) -> None:
 
 def agreement(model_parts: Iterable[nn.Module]) -> dict[str, str]:
     """Return a checksum of the tables for islands to compare, or nothing if the model has none."""
-    modules = (module for part in model_parts for module in part.modules())
-    tables = [module.tid2eid for module in modules if isinstance(module, DeepSeekV4Router) and module.hash]
+    tables = [router.tid2eid for router in modules_of_type(model_parts, DeepSeekV4Router) if router.hash]
     data = b"".join(local(table).cpu().numpy().tobytes() for table in tables)
     return {SETTING: xxhash.xxh3_64_hexdigest(data)} if tables else {}

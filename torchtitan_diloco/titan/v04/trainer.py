@@ -11,6 +11,7 @@ from torchtitan.config import configs
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.tensors import modules_of_type
 from torchtitan_diloco.titan.v04 import hash_routing
 from torchtitan_diloco.titan.v04.batches import as_microbatch
 from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
@@ -85,8 +86,8 @@ class Trainer(trainer.Trainer):
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self.engine.forward_backward_step = lambda **batch: self.forward_backward_step(**batch)
-        modules = (module for part in self.model_parts for module in part.modules())
-        if config.activation_remat and any(isinstance(m, torch.nn.Dropout) and m.p for m in modules):
+        dropouts = modules_of_type(self.model_parts, torch.nn.Dropout)
+        if config.activation_remat and any(dropout.p for dropout in dropouts):
             raise UserError(
                 needs_03("activation_checkpoint.preserve_rng_state", 'use mode = "none" with dropout')
             )
