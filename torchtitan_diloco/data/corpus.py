@@ -22,6 +22,12 @@ class Sequences(NamedTuple):
     labels: npt.NDArray[np.int64]
 
 
+def check_ids(ids: npt.NDArray[np.int64], count: int) -> None:
+    """Raise IndexError unless all ids are those of ``count`` sequences."""
+    if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < count:
+        raise IndexError(f"sequence ids must be in [0, {count})")
+
+
 class _Batch(NamedTuple):
     """Location of a record batch: its file's number, its row count, and the byte offsets of ``packing.Block``'s arrays."""
 
@@ -113,8 +119,7 @@ class Corpus:
 
     def read(self, ids: npt.NDArray[np.int64]) -> Sequences:
         """The sequences with these ids ([B], any order). Raises IndexError for an id that is not there."""
-        if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < len(self):
-            raise IndexError(f"sequence ids must be in [0, {len(self)})")
+        check_ids(ids, len(self))
         length = self.manifest.seq_len
         tokens = np.empty((ids.size, length + 1), dtype=np.int64)
         document_start = np.zeros((ids.size, length), dtype=np.int64)

@@ -54,6 +54,25 @@ def expand(ranges: str) -> list[int]:
     return sorted(shards)
 
 
+def held_streams(islands: Iterable[Holds]) -> set[str]:
+    """Return the streams that any of the islands can read."""
+    return {
+        stream(source, shard)
+        for holds in islands
+        for source, ranges in holds.items()
+        for shard in expand(ranges)
+    }
+
+
+def furthest(*positions: Mapping[str, int]) -> dict[str, int]:
+    """Return the highest position of each name."""
+    ends: dict[str, int] = {}
+    for each in positions:
+        for name, end in each.items():
+            ends[name] = max(end, ends.get(name, 0))
+    return ends
+
+
 def owners(members: Mapping[int, Holds | None], turn: int, assumed: Holds) -> dict[str, int]:
     """Map streams to members, except the reserved streams of sources with at least ``RESERVE`` shards.
 
@@ -96,7 +115,7 @@ def share_of(
 ) -> Share:
     """Return the streams for ``island``. ``present``, the islands believed to be alive, affects only guests."""
     owner = owners(members, turn, holds)
-    held = {stream(source, shard) for source, ranges in holds.items() for shard in expand(ranges)}
+    held = held_streams([holds])
     mine = tuple(name for name, member in owner.items() if member == island and name in held)
     if mine:
         return Share(mine, guest=False)

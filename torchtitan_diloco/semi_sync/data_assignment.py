@@ -13,7 +13,7 @@ from torchtitan_diloco.data.auditing.ledger import Ledger, ranges
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.outer.data_assignment import lasting_share, share_of
+from torchtitan_diloco.outer.data_assignment import furthest, lasting_share, share_of
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.outer.state import OuterState
 
@@ -216,8 +216,8 @@ class DataAssignment:
             return
         if cause and self._ledger is not None:
             self._ledger.drop(cause)
-        ends = (outer.positions if outer else {}, self._skipped, kept)
-        positions = {name: max(each.get(name, 0) for each in ends) for name in self._feed.positions()}
+        ends = furthest(outer.positions if outer else {}, self._skipped, kept)
+        positions = {name: ends.get(name, 0) for name in self._feed.positions()}
         self._feed.assign(self._group.broadcast(positions))
         self.stepped(outer)
 

@@ -28,6 +28,7 @@ from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.config.hf_config import require_same_architecture
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.island.muon import Muon
+from torchtitan_diloco.outer.data_assignment import furthest
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.titan.api import CheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
@@ -265,9 +266,7 @@ def go_on_reading(loader: Any, folder: str, held: set[str], group: Any = None) -
         return str(error)
     if assign is not None:
         by_all = read_by_all(Path(folder))
-        assign(
-            begin | by_all | {name: max(at, by_all.get(name, 0)) for name, at in loader.positions().items()}
-        )
+        assign(begin | furthest(by_all, loader.positions()))
     return ""
 
 

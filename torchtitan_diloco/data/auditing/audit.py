@@ -16,7 +16,7 @@ from torchtitan_diloco.data.auditing.history import Entry, History, rollbacks_in
 from torchtitan_diloco.data.auditing.leased import RecordedSamples, block_of, source_of
 from torchtitan_diloco.data.auditing.ledger import ranges
 from torchtitan_diloco.data.reading.streams import shard_size
-from torchtitan_diloco.outer.data_assignment import expand, stream
+from torchtitan_diloco.outer.data_assignment import held_streams, stream
 from torchtitan_diloco.outer.leases import is_lease
 from torchtitan_diloco.outer.places import Layout
 
@@ -103,8 +103,12 @@ class Account:
     running: bool = False
 
     @property
+    def starts(self) -> list[Entry]:
+        return [entry for entry in self.entries if entry["kind"] == "start"]
+
+    @property
     def slots(self) -> bool:
-        starts = [entry for entry in self.entries if entry["kind"] == "start"]
+        starts = self.starts
         return not starts or bool(starts[-1].get("slots", True))
 
     @property
@@ -154,7 +158,7 @@ def audit(accounts: Sequence[Account]) -> Report:
 def _sources(accounts: Sequence[Account], report: Report) -> dict[str, dict[str, Any]]:
     sources: dict[str, dict[str, Any]] = {}
     for account in accounts:
-        for entry in (e for e in account.entries if e["kind"] == "start"):
+        for entry in account.starts:
             for name, about in entry["sources"].items():
                 known = sources.setdefault(name, dict(about))
                 if (known["samples"], known["shards"]) != (about["samples"], about["shards"]):
@@ -318,8 +322,8 @@ def _held(chain: Sequence[Entry], accounts: Sequence[Account]) -> set[str]:
     if commits := [entry for entry in chain if entry["kind"] == "commit"]:
         all_holds = list(commits[-1]["members"].values())
     else:
-        all_holds = [e["holds"] for a in accounts for e in a.entries if e["kind"] == "start"]
-    return {stream(s, k) for holds in all_holds for s, shards in holds.items() for k in expand(shards)}
+        all_holds = [entry["holds"] for account in accounts for entry in account.starts]
+    return held_streams(all_holds)
 
 
 # ---- samples -------------------------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
-"""Validate ledger entries, which may have been edited by hand."""
+"""Validate and read ledger entries, which may have been edited by hand."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any
 
 import msgspec
@@ -77,3 +77,10 @@ def is_entry(kind: str, entry: dict[str, Any]) -> bool:
     except ValueError:
         return False
     return True
+
+
+def committed_ends(entry: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
+    """Yield the stream and the end of each range that an entry records as consumed or skipped."""
+    for streams in (*entry.get("consumed", {}).values(), *entry.get("skipped", {}).values()):
+        for name, (_, end) in streams.items():
+            yield name, end

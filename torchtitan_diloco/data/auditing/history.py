@@ -9,6 +9,7 @@ from bisect import bisect_left, insort_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from torchtitan_diloco.data.auditing.entries import committed_ends
 from torchtitan_diloco.data.auditing.leased import TableAtHead
 
 Entry = Mapping[str, Any]
@@ -92,5 +93,4 @@ def _ends(link: Entry) -> Iterator[tuple[str, int]]:
     if link["kind"] == "gap":
         yield from link["positions"].items()
     else:
-        for streams in (*link["consumed"].values(), *link["skipped"].values()):
-            yield from ((name, end) for name, (_, end) in streams.items())
+        yield from committed_ends(link)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from torchtitan_diloco.data.auditing.entries import committed_ends
 from torchtitan_diloco.outer.data_assignment import split, stream
 from torchtitan_diloco.outer.leases import LeaseName, Leases, is_lease, parse_name, run_positions
 from torchtitan_diloco.outer.places import Block, Layout, Region
@@ -33,8 +34,7 @@ def committed_positions(entries: Iterable[Mapping[str, Any]]) -> dict[str, int]:
             layouts |= {name: Layout(s["samples"], s["shards"]) for name, s in entry["sources"].items()}
         elif entry["kind"] in ("head", "rollback"):
             reach(run_positions(entry).items())
-        for streams in (*entry.get("consumed", {}).values(), *entry.get("skipped", {}).values()):
-            reach((name, end) for name, (_, end) in streams.items())
+        reach(committed_ends(entry))
     for name in list(filter(is_lease, ends)):
         source, count = source_of(name), ends.pop(name)
         # The ledgers of a source's own sites have its layout.

@@ -24,7 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.data.auditing.entries import is_entry
+from torchtitan_diloco.data.auditing.entries import committed_ends, is_entry
 from torchtitan_diloco.durable import InPlaceFile, Lines
 from torchtitan_diloco.outer.rollback import Rollback
 
@@ -122,14 +122,8 @@ class Ledger:
         for entry in filter(None, _entries(self._path)):
             if entry["kind"] == "rollback":  # what was read beyond its positions is unread again
                 ends = {}
-            recorded = [entry.get("streams", {})]
-            recorded += [
-                streams for kind in ("consumed", "skipped") for streams in entry.get(kind, {}).values()
-            ]
-            positions = [*entry.get("positions", {}).items()]
-            for name, end in positions + [
-                (name, end) for streams in recorded for name, (_, end) in streams.items()
-            ]:
+            dropped = [(name, end) for name, (_, end) in entry.get("streams", {}).items()]
+            for name, end in (*entry.get("positions", {}).items(), *dropped, *committed_ends(entry)):
                 ends[name] = max(end, ends.get(name, 0))
         return ends
 

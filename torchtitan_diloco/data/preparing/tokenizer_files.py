@@ -73,6 +73,11 @@ def read_config(file: Path, setting: str) -> dict[str, Any]:
     return config
 
 
+def token_text(token: Any) -> Any:
+    """Unwrap a token of a tokenizer's configuration, which is its text or a table with the text as "content"."""
+    return token.get("content") if isinstance(token, dict) else token
+
+
 def declared_tokens(folder: Path, setting: str) -> tuple[dict[str, str], dict[str, bool]]:
     """Return the named special tokens, and the other added tokens with whether they are special, as transformers does."""
     config = read_config(folder / "tokenizer_config.json", setting)
@@ -84,11 +89,10 @@ def declared_tokens(folder: Path, setting: str) -> tuple[dict[str, str], dict[st
     extra = config.get("extra_special_tokens") or config.get("additional_special_tokens") or []
     if isinstance(extra, dict):
         config, extra = config | extra, config.get("additional_special_tokens") or []
-    content = lambda token: token.get("content") if isinstance(token, dict) else token
-    named = {key: content(token) for key, token in config.items() if key.endswith("_token")}
+    named = {key: token_text(token) for key, token in config.items() if key.endswith("_token")}
     return (
         {key: token for key, token in named.items() if token and isinstance(token, str)},
-        unnamed | {token: True for token in map(content, extra) if isinstance(token, str)},
+        unnamed | {token: True for token in map(token_text, extra) if isinstance(token, str)},
     )
 
 
@@ -114,7 +118,7 @@ def infer_eos_id(folder: Path, tokenizer: "Tokenizer", setting: str) -> int | No
     vocabulary: dict[str, int] = tokenizer.get_vocab()
     token = special.get("eos_token")
     if token:
-        return vocabulary.get(str(token.get("content") if isinstance(token, dict) else token))
+        return vocabulary.get(str(token_text(token)))
     if model.get("eos_token_id") in vocabulary.values():
         return int(model["eos_token_id"])
     usual = [i for i, added in tokenizer.get_added_tokens_decoder().items() if added.content in _USUAL_EOS]

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from torchtitan_diloco.data.corpus import Sequences
+from torchtitan_diloco.data.corpus import Sequences, check_ids
 from torchtitan_diloco.data.mapping import MAPPED_FILES as MAPPED_FILES
 from torchtitan_diloco.data.mapping import map_file, map_unchanged, on_demand, prefetch
 from torchtitan_diloco.data.megatron import read_index
@@ -98,8 +98,7 @@ class TokenCorpus:
 
     def read(self, ids: npt.NDArray[np.int64]) -> Sequences:
         """The windows with these ids ([B], any order). Raises IndexError for an id that is not there."""
-        if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < len(self):
-            raise IndexError(f"sequence ids must be in [0, {len(self)})")
+        check_ids(ids, len(self))
         length = self._seq_len
         tokens = np.empty((ids.size, length + 1), dtype=np.int64)
         starts = np.zeros((ids.size, length + 1), dtype=np.int64)

@@ -14,7 +14,12 @@ from torchtitan_diloco.data.preparing.tokenizer import (
     tokenizer_sha256,
     training_folder,
 )
-from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, infer_eos_id, read_config
+from torchtitan_diloco.data.preparing.tokenizer_files import (
+    TOKENIZER_FILES,
+    infer_eos_id,
+    read_config,
+    token_text,
+)
 from torchtitan_diloco.errors import UserError
 
 _SETTING = "model.hf_assets_path"
@@ -66,8 +71,7 @@ def _load(given: Path, versions: object) -> Vocabulary:
     settings = read_config(folder / "tokenizer_config.json", _SETTING)
 
     def declared(key: str) -> int | None:
-        token = settings.get(key)
-        token = token.get("content") if isinstance(token, dict) else token
+        token = token_text(settings.get(key))
         return tokenizer.token_to_id(token) if isinstance(token, str) else None
 
     bos_id, eos_id = declared("bos_token"), declared("eos_token")

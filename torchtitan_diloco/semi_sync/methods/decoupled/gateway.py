@@ -15,6 +15,7 @@ from torchtitan_diloco.exchange.transport import Heal, LineageSuperseded, Outcom
 from torchtitan_diloco.island.data_path import Gather, completed, gathered
 from torchtitan_diloco.observe.tape import TapeWriter, has_fused_rda, has_guard_slots
 from torchtitan_diloco.outer.amendments import Amendment, Changes
+from torchtitan_diloco.outer.data_assignment import furthest
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.moments import new_averages
 from torchtitan_diloco.outer.outcome import Failure
@@ -293,10 +294,8 @@ class Gateway:
         positions: dict[str, int] = {}
         for index, sent in self._sent.items():
             sent.abandoned = self._is_expired(sent.header.version, index)
-            if sent.abandoned:
-                continue
-            for name, end in sent.header.positions.items():
-                positions[name] = max(end, positions.get(name, 0))
+            if not sent.abandoned:
+                positions = furthest(positions, sent.header.positions)
         return positions
 
     def _is_expired(self, base: int, index: int) -> bool:

@@ -5,6 +5,7 @@ import json
 import math
 from typing import Any
 
+from torchtitan_diloco.data.auditing.entries import committed_ends
 from torchtitan_diloco.data.auditing.ledger import LEDGER, ranges, read_ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.data_assignment import lasting_share
@@ -97,8 +98,7 @@ class FixedShards:
                 positions = entry["positions"]
             elif entry["kind"] == "commit" and entry["slot"] < before:
                 lineage = entry["lineage"]
-                for streams in (*entry["consumed"].values(), *entry["skipped"].values()):
-                    positions |= {name: end for name, (_, end) in streams.items()}
+                positions.update(committed_ends(entry))
         return lineage, positions
 
 

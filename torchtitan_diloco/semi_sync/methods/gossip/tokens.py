@@ -7,6 +7,7 @@ the maximum of the clocks, so an island that adopts a peer's anchor can tell how
 from collections.abc import Iterable, Mapping
 
 from torchtitan_diloco.observe.tokens import Cause
+from torchtitan_diloco.outer.data_assignment import furthest
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
 
 Contents = dict[str, int]
@@ -19,10 +20,7 @@ def stretch_name(island: int, incarnation: str, heals: int) -> str:
 
 def union(clocks: Iterable[Mapping[str, int]]) -> Contents:
     """Return the contents of a mean of anchors."""
-    found: Contents = {}
-    for clock in clocks:
-        found |= {name: max(tokens, found.get(name, 0)) for name, tokens in clock.items()}
-    return found
+    return furthest(*clocks)
 
 
 def count_merged(account: TokenAccount, island: int, contents: Contents, cause: Cause | None = None) -> None:

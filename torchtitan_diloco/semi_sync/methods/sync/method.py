@@ -19,7 +19,9 @@ import torch
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.collectives import first_line
 from torchtitan_diloco.island.replica import combine
-from torchtitan_diloco.outer.data_assignment import expand, share_of, stream
+from torchtitan_diloco.outer.data_assignment import expand as expand  # a released name of this module
+from torchtitan_diloco.outer.data_assignment import held_streams, share_of
+from torchtitan_diloco.outer.data_assignment import stream as stream  # a released name of this module
 from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.runtime import time
@@ -114,10 +116,7 @@ class GradientSync(SemiSync):
 
     def _settle(self, healed: bool) -> None:
         """Assign the data and start recording samples, once the present islands hold the same state."""
-        holds = self.members.values()
-        self.streams = sorted(
-            {stream(s, k) for h in holds for s, ranges in h.items() for k in expand(ranges)}
-        )
+        self.streams = sorted(held_streams(self.members.values()))
         self._assign()
         ledger = self.setup.ledger
         account = self.account
