@@ -48,7 +48,7 @@ class Backlog:
     def _syncs(self) -> float:
         """Return the mean number of merges of a fragment."""
         state = self._hub.run.state
-        return sum(held.version for held in state.states) / len(state.states) if state else 0.0
+        return state.turn / len(state.states) if state else 0.0
 
     def sample(self, is_waiting_for_disk: bool, is_sending: bool) -> None:
         """Call every ``SAMPLE_S``, from the event loop."""

@@ -254,6 +254,11 @@ class OuterState:
         return sum(state.version for state in self.states)
 
     @property
+    def sizes(self) -> list[int]:
+        """Number of elements of each fragment."""
+        return [fragment.numel for fragment in self.fragments]
+
+    @property
     def amendments(self) -> tuple[Amendment, ...]:
         """The amendments that the run has adopted."""
         return in_order(amendment for state in self.states for amendment in state.amendments)
@@ -327,15 +332,14 @@ class OuterState:
         amendments = in_order((*self.amendments, *adopted))
         agreed = AgreedBudget.of(amendments)
         counts = [state.tokens + tokens * (i == fragment) for i, state in enumerate(self.states)]
-        sizes = [each.numel for each in self.fragments]
-        if not agreed.tokens or agreed.last_step or not is_spent(agreed.tokens, counts, sizes, tokens):
+        if not agreed.tokens or agreed.last_step or not is_spent(agreed.tokens, counts, self.sizes, tokens):
             return {}
         return ending(agreed.tokens, self.clock.amended(amendments).end_after(slot))
 
     @property
     def merged_tokens(self) -> int:
         """Committed tokens, averaged over the parameters."""
-        return merged_tokens([s.tokens for s in self.states], [f.numel for f in self.fragments])
+        return merged_tokens([s.tokens for s in self.states], self.sizes)
 
     @property
     def tokens_total(self) -> int:

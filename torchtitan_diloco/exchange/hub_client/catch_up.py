@@ -72,7 +72,7 @@ class LogReader:
         log_s = log_bytes * (self._download.seconds + self._outer_step.seconds)
         # A fragment has no momentum before its first result.
         tensors = 1 + max(len(held.buffers()) for held in state.states)
-        state_bytes = tensors * torch.float32.itemsize * sum(fragment.numel for fragment in state.fragments)
+        state_bytes = tensors * torch.float32.itemsize * sum(state.sizes)
         return log_s > state_bytes * self._download.seconds + LEAST_SAVING_S
 
     def catch_up(

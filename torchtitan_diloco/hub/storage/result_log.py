@@ -41,7 +41,7 @@ def outweighs(entries: list[LogEntry], state: OuterState) -> bool:
     """Whether the entries have more bytes than the state. Whatever a log of the default size would hold does not."""
     if len(entries) <= len(state.fragments):
         return False
-    default_bytes = STATE_BYTES * sum(fragment.numel for fragment in state.fragments)
+    default_bytes = STATE_BYTES * sum(state.sizes)
     state_bytes = sum(tensor.nbytes for tensor in state.tensors().values())
     return sum(entry.record.nbytes for entry in entries) > max(default_bytes, state_bytes)
 
@@ -137,7 +137,7 @@ class ResultLog:
         self._disk.shutdown()
 
     def _limit(self, state: OuterState) -> float:
-        return self._size * STATE_BYTES * sum(fragment.numel for fragment in state.fragments)
+        return self._size * STATE_BYTES * sum(state.sizes)
 
     def _remove(self, parent: str) -> None:
         entry = self._entries.pop(parent, None)

@@ -308,7 +308,7 @@ class FileStore(Store):
             ) from error
         self._known = {entry["file"]: entry for entry in data["files"].values()}
         self._parts.keep(self._known)
-        self._versions = sum(held.version for held in state.states)
+        self._versions = state.turn
         self._generation = self._published_generation = state.generation
         members = () if state.rollbacks else tuple(range(spec.islands))
         for line in lines:
@@ -368,7 +368,7 @@ class FileStore(Store):
 
     def save(self, run: Snapshot, at_once: bool = False) -> None:
         self.writes.submit(self._check_epoch)
-        versions, self._generation = sum(held.version for held in run.state.states), run.state.generation
+        versions, self._generation = run.state.turn, run.state.generation
         if not at_once and self._versions >= 0 and 0 <= versions - self._versions < self._every:
             return
         if self._versions < 0 < versions:

@@ -30,7 +30,7 @@ def is_rejected(finding: Finding | None) -> bool:
 
 def findings_in(headers: Mapping[int, Mapping[str, Any]]) -> dict[int, Finding]:
     """Judge the headers of a mix. All partners must weigh alike, so none is rejected while a release lacks the guard."""
-    reports = {i: convert(header["guard"], DeltaReport) for i, header in headers.items() if "guard" in header}
+    reports = _reports_in(headers)
     earlier = [
         convert(header["largest"], DeltaReport) for header in headers.values() if header.get("largest")
     ]
@@ -43,11 +43,15 @@ def findings_in(headers: Mapping[int, Mapping[str, Any]]) -> dict[int, Finding]:
 
 def largest_history(headers: Mapping[int, Mapping[str, Any]]) -> dict[str, Any] | None:
     """Return the report with the largest norm in its history. Mix2 passes it on, since a pair sees no third island."""
-    reports = [convert(header["guard"], DeltaReport) for header in headers.values() if "guard" in header]
+    reports = _reports_in(headers).values()
     largest = max(
         (each for each in reports if each.established), key=lambda each: max(each.history), default=None
     )
     return None if largest is None else asdict(largest)
+
+
+def _reports_in(headers: Mapping[int, Mapping[str, Any]]) -> dict[int, DeltaReport]:
+    return {i: convert(header["guard"], DeltaReport) for i, header in headers.items() if "guard" in header}
 
 
 class GossipGuard:

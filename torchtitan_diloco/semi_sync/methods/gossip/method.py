@@ -416,7 +416,7 @@ class Gossip(SemiSync):
         return {
             "semi_sync.num_islands": config.num_islands,
             "semi_sync.sync_every": config.sync_every,
-            "island.own_sync_every": self.setup.sync_every or config.sync_every,
+            "island.own_sync_every": self._interval,
             "semi_sync.gossip.mix2": config.gossip.mix2,
             "semi_sync.gossip.mix2_subset": config.gossip.mix2_subset,
         }
