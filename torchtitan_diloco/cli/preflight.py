@@ -103,7 +103,7 @@ def main(argv: Sequence[str]) -> int:
         key for key in island_paths(config) if key in (DUMP_FOLDER, "checkpoint.folder", "transport.dir")
     ]
     require_expanded(config, probed if profile else None)
-    console = Console(file=sys.stdout, highlight=False, width=None if sys.stdout.isatty() else WIDTH)
+    console = _console()
     if os.environ.get(RESTARTED):  # the island's own exiting ranks must not get a healthy node excluded
         await_released_gpus()
     until = time.monotonic() + max(LEAST_S, LIMIT_S - (time.time() - psutil.Process().create_time()))
@@ -120,7 +120,7 @@ def main(argv: Sequence[str]) -> int:
         tell(rows, console, f"{os.uname().nodename}: ")
     if options.leave_out is not None:
         return leave_out(options.leave_out, defect(rows), console)
-    return 2 if any(row.outcome == "fail" for row in rows) else 0
+    return _exit_code(rows)
 
 
 def _settings_rows(resolved: Resolved, island: int, until: float) -> list[Row]:
@@ -135,6 +135,14 @@ def _settings_rows(resolved: Resolved, island: int, until: float) -> list[Row]:
         Row("settings", "here", str(resolved.path), "fail", each.message, each.remedy)
         for each in findings.errors_in(found)
     ]
+
+
+def _console() -> Console:
+    return Console(file=sys.stdout, highlight=False, width=None if sys.stdout.isatty() else WIDTH)
+
+
+def _exit_code(rows: Sequence[Row]) -> int:
+    return 2 if any(row.outcome == "fail" for row in rows) else 0
 
 
 def has_only_hub(config: RunConfig) -> bool:
@@ -152,26 +160,27 @@ def check_hub_host(config: RunConfig, options: PreflightOptions, overrides: Sequ
         raise UserError("--step-s: give a value from 1e-06 to 1e+06")
     require_expanded(config, hub_paths(config))
     is_run_known = options.run is not None or not has_only_hub(config)
-    run = load_config(options.run or options.file, [*overrides, *(() if is_run_known else ANY_MODEL)])
+    file = options.run or options.file
+    run = load_config(file, [*overrides, *(() if is_run_known else ANY_MODEL)])
     own = replace(config.syncer, dir=str(folder_of(config)))
     config = replace(run.with_model().config, syncer=own, milestones=config.milestones)
     if is_run_known and (config.semi_sync.traits.gossip or not has_hub(config)):
         raise UserError(
-            f'no hub merges the run of {options.run or options.file}; give a file with transport.kind = "hub" or '
+            f'no hub merges the run of {file}; give a file with transport.kind = "hub" or '
             '"spool", and a method other than "gossip"'
         )
     scenario = build_scenario(
         config,
         [Link(math.inf, 0.0)],
-        near=options.run or options.file,
+        near=file,
         step_s=[options.step_s] if options.step_s else (),
         merge_threads=len(os.sched_getaffinity(0)),
     )
     if is_run_known:
         print_findings(findings.check(run, findings.HUB_HOST))
     rows = hub_host_rows(scenario, is_run_known)
-    show(rows, Console(file=sys.stdout, highlight=False, width=None if sys.stdout.isatty() else WIDTH))
-    return 2 if any(row.outcome == "fail" for row in rows) else 0
+    show(rows, _console())
+    return _exit_code(rows)
 
 
 def leave_out(folder: Path, why: str, console: Console) -> int:

@@ -18,7 +18,7 @@ from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.alert_receivers import Event, Message, Receiver, plain, receivers_of
-from torchtitan_diloco.observe.summary.model import Run
+from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.alerts import KINDS, OF_THE_RESULT, Alert, find_alerts
 from torchtitan_diloco.observe.views.states import is_finished, state_of
 
@@ -226,7 +226,7 @@ class AlertPush:
 
 def _finish_of(run: Run) -> str:
     """Identify the end that a run has reached. An island that fetches the final model later does not change it."""
-    done = [one for one in run.summaries().values() if one.state == "done"]
+    done = _done(run).values()
     generation = max((each for one in done for each in one.rollbacks), default=0)
     slot = max(one.last_slot for one in done)
     return f"generation {generation}, " + (
@@ -234,8 +234,12 @@ def _finish_of(run: Run) -> str:
     )
 
 
+def _done(run: Run) -> dict[int, Summary]:
+    return {island: one for island, one in run.summaries().items() if one.state == "done"}
+
+
 def _describe_finish(run: Run, alerts: Sequence[Message]) -> str:
-    done = {island: one for island, one in run.summaries().items() if one.state == "done"}
+    done = _done(run)
     parts = [
         ", ".join(f"island {island} is done at step {one.totals.step:,}" for island, one in done.items())
     ]

@@ -79,7 +79,7 @@ class Goodput:
 
 def pace_of(events: Sequence[Event]) -> Pace:
     """Measure an island's step time. Raises ValueError if there is no inner step."""
-    inner = [e for e in events if e["event"] == "inner"]
+    inner = _steps(events)
     if not inner:
         raise ValueError("an island has made no inner step")
     return Pace(statistics.median(float(e["seconds"]) for e in inner), int(inner[-1]["tokens"]))
@@ -159,6 +159,10 @@ def measure(
     )
 
 
+def _steps(events: Sequence[Event]) -> list[Event]:
+    return [event for event in events if event["event"] == "inner"]
+
+
 def _downtime(
     events: Sequence[Event], fault: InjectedFault, began: float, ended: float, step_s: float
 ) -> float:
@@ -166,7 +170,7 @@ def _downtime(
 
     A fault that ends the incarnation lasts until the next incarnation's first step.
     """
-    steps = [e for e in events if e["event"] == "inner" and e["t"] <= ended]
+    steps = [e for e in _steps(events) if e["t"] <= ended]
     before = {e["incarnation"] for e in events if e["t"] <= fault.t}
     over = min(fault.until, ended)
     if fault.kind in ENDS:
@@ -218,7 +222,7 @@ def _undone(
 def _gaps(events: Mapping[int, Sequence[Event]], faults: Sequence[InjectedFault]) -> dict[str, float]:
     longest: dict[str, float] = {}
     for island, own in events.items():
-        steps = [float(e["t"]) for e in own if e["event"] == "inner"]
+        steps = [float(e["t"]) for e in _steps(own)]
         mine = [(f.t, _back(own, f)) for f in faults if f.island == island]
         for fault in faults:
             if fault.kind not in HARMLESS_TO_OTHERS or fault.island == island:
@@ -232,7 +236,7 @@ def _gaps(events: Mapping[int, Sequence[Event]], faults: Sequence[InjectedFault]
 
 def _back(events: Sequence[Event], fault: InjectedFault) -> float:
     """Return the time of the island's first inner step after the fault."""
-    after = [float(e["t"]) for e in events if e["event"] == "inner" and e["t"] > fault.until]
+    after = [float(e["t"]) for e in _steps(events) if e["t"] > fault.until]
     return after[0] if after else math.inf
 
 
@@ -255,7 +259,7 @@ def _bad_losses(events: Mapping[int, Sequence[Event]], faults: Sequence[Injected
     planted = {fault.island for fault in faults if fault.kind == "nan"}
     problems = []
     for island, own in events.items():
-        bad = [e["step"] for e in own if e["event"] == "inner" and not _is_number(e.get("loss"))]
+        bad = [e["step"] for e in _steps(own) if not _is_number(e.get("loss"))]
         if bad and island not in planted:
             problems.append(f"island {island}: {len(bad)} losses are not finite, the first at step {bad[0]}")
     return problems

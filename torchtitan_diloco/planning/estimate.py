@@ -223,7 +223,7 @@ def shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
                 f"island {number} stores {size(disk)}, which exceeds the quota of {' and '.join(small)} at {name}; "
                 "lower checkpoint.keep_latest_k or milestones.keep, or use another folder"
             )
-    yield from merge_warnings(scenario, min(island.compute_s for island in scenario.islands))
+    yield from merge_warnings(scenario, min(scenario.compute_times))
     if timing.sync_period_s > timing.interval_s:
         steps = scenario.config.semi_sync.sync_every * timing.sync_period_s / timing.interval_s
         yield f"exchanges cannot keep up with semi_sync.sync_every: each fragment syncs every {steps:.0f} steps or more"

@@ -53,7 +53,7 @@ def longest_interval(scenario: Scenario) -> int:
 
 def ample_interval(scenario: Scenario) -> int:
     """Return a ``checkpoint.interval``, as a multiple of ``sync_every``, at which no island's saves matter."""
-    fastest_s = min(island.compute_s for island in scenario.islands)
+    fastest_s = min(scenario.compute_times)
     steps = 1.0
     for island in scenario.islands:
         each = saves(scenario, island)

@@ -99,6 +99,11 @@ class Scenario:
     merge_threads: int = 1
     save_rate: float = SAVE_BYTES_PER_S
 
+    @property
+    def compute_times(self) -> list[float]:
+        """Each island's ``compute_s``."""
+        return [island.compute_s for island in self.islands]
+
     def changed(self, settings: Mapping[str, Any]) -> "Scenario":
         """Return a copy in which the run and all islands have these dotted settings."""
         config, islands = self.config, self.islands

@@ -101,7 +101,7 @@ def predict(scenario: Scenario) -> Timing:
         stretches.append(max(period_s + each.blocked_s, each.write_s) / period_s)
     if not (traits.hub_clock or traits.standalone):  # all wait for the island that saves longest
         stretches = [max(stretches)] * len(stretches)
-    times = [island.compute_s for island in scenario.islands]
+    times = scenario.compute_times
     pacing = times.index(min(times) if traits.hub_clock else max(times))
     interval_s = free.interval_s * stretches[pacing]
     shares = [busy / stretch for busy, stretch in zip(free.utilizations, stretches, strict=True)]
@@ -141,11 +141,12 @@ def _without_saves(scenario: Scenario) -> Timing:
     exchange_s = sum(causes.values())
     busy = [island.compute_s + _copy_s(scenario, island) for island in islands]
     never_waits = sync.traits.hub_clock or sync.traits.standalone
-    load = hub_load(scenario, min(busy) if sync.traits.hub_clock else max(busy))
+    pacing_s = min(busy) if sync.traits.hub_clock else max(busy)
+    load = hub_load(scenario, pacing_s)
     hub_s = load.core_s / scenario.merge_threads  # transfers, merges and writes share the hub's cores
     following_s = max(following_period_s(scenario, island) for island in islands)
     if never_waits:
-        periods, interval = busy, min(busy) if sync.traits.hub_clock else max(busy)
+        periods, interval = busy, pacing_s
         sync_period = max(interval, hub_s, _pipelined_s(causes, slots), following_s)
     else:
         stalls = (_stall_s(scenario, island, exchange_s, slots) for island in islands)
@@ -260,7 +261,7 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -
     results = scenario.parameters * traffic(config).received
     interval_s = timing.interval_s
     if traits.hub_clock:  # the fastest of the others sets the pace
-        interval_s = sorted(each.compute_s for each in scenario.islands)[_is_fastest(scenario, island)]
+        interval_s = sorted(scenario.compute_times)[_is_fastest(scenario, island)]
         # A slow link lengthens the interval only while its site runs, and that site may be in the queue.
         if timing.sync_period_s > interval_s:
             timing = predict(_with_link_of(scenario, max(scenario.islands, key=upload_rate)))
@@ -288,7 +289,7 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -
 
 
 def _is_fastest(scenario: Scenario, island: Island) -> bool:
-    return island.compute_s <= min(each.compute_s for each in scenario.islands)
+    return island.compute_s <= min(scenario.compute_times)
 
 
 def rate_limits(scenario: Scenario, island: Island, sharing: int) -> dict[str, float]:

@@ -35,7 +35,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
     from torchtitan_diloco.hub import speed
 
     config, parameters, cores = scenario.config, scenario.parameters, scenario.merge_threads
-    interval_s = (min if config.semi_sync.traits.hub_clock else max)(i.compute_s for i in scenario.islands)
+    interval_s = (min if config.semi_sync.traits.hub_clock else max)(scenario.compute_times)
     load, host, folder = hub_load(scenario, interval_s), os.uname().nodename, nearest_there(folder_of(config))
     threads = speed.merge_threads()
     merge_cpu_s, merge_wall_s = _merge_times(replace(scenario, merge_threads=threads))

@@ -5,7 +5,7 @@ from the run's summaries, so an alert ends as soon as its cause does. To add one
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
@@ -101,8 +101,13 @@ def _losses(run: Run) -> Iterator[Alert]:
 def _speak_for_the_model(run: Run, islands: dict[int, Summary]) -> bool:
     """Whether the training losses of these islands are the best evidence, with no later validation and no other island."""
     validated = any(one.is_validated() for one in islands.values())
-    merged = {i for one in islands.values() for merge in one.merges[-1:] for i in merge.participants}
+    merged = _last_participants(islands.values())
     return not validated and (merged <= islands.keys() or len(run.islands) == 1)
+
+
+def _last_participants(islands: Iterable[Summary]) -> set[int]:
+    """Return the participants of each island's latest merge."""
+    return {i for one in islands for merge in one.merges[-1:] for i in merge.participants}
 
 
 def _final_validation(run: Run) -> Iterator[Alert]:
@@ -119,7 +124,7 @@ def _ended_on_probation(run: Run) -> Iterator[Alert]:
     if not is_finished(run) or any(one.guard_state != "probation" for one in islands):
         return
     # A site's folder does not show the islands elsewhere, which may have trained to the end.
-    merged = {i for one in islands for merge in one.merges[-1:] for i in merge.participants}
+    merged = _last_participants(islands)
     if merged <= run.summaries().keys():
         yield Alert(
             "probation",
