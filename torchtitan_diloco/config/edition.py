@@ -13,7 +13,7 @@ from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
 from torchtitan_diloco.config.timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.merging import allows_adaptive
-from torchtitan_diloco.listening import is_loopback
+from torchtitan_diloco.listening import is_loopback, port_of
 
 KEY = "job.edition"
 LATEST = 2
@@ -45,7 +45,7 @@ class Defaults:
 def bind_for(urls: Sequence[str]) -> str:
     """Return the ``hub.bind`` with which a hub can be reached at these addresses."""
     places = [urlsplit(url) for url in urls]
-    port = places[0].port or (443 if places[0].scheme == "https" else 80)
+    port = port_of(places[0])
     hosts = [place.hostname or "" for place in places]
     if all(map(is_loopback, hosts)):
         return f"127.0.0.1:{port}"

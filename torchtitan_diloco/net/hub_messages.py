@@ -97,6 +97,7 @@ _RequiredSettings = TypedDict(
         "semi_sync.outer.lr": _Factor,
         "semi_sync.outer.momentum": _Factor,
         "semi_sync.outer.adaptive": NotRequired[bool],
+        "semi_sync.outer.fade_ratio": NotRequired[Annotated[float, Meta(gt=0, le=1)]],
         "semi_sync.outer.min_lr_factor": _Factor,
         "semi_sync.outer.schedule": Shape,
         "semi_sync.merge.weight": Weight,

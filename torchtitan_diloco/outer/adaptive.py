@@ -15,8 +15,9 @@ SETTING = "semi_sync.outer.adaptive"
 DEFAULTS = {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.3}
 FULL_SUM = 2.0
 """Up to this effective number of islands, the deltas add up in full. Beyond it, the step grows with its square root."""
+FADE_SETTING = "semi_sync.outer.fade_ratio"
 FADE = 0.2
-"""The last part of a run, over which the momentum falls to zero."""
+"""That setting's default, and the only value before release 0.7.0."""
 
 
 class AdaptedStep(NamedTuple):
@@ -38,14 +39,15 @@ class HeaviestDelta(NamedTuple):
         """Take both sequences in the order of the participants. Without ``discounts``, no delta is stale."""
         return cls(*max(zip(weights, discounts or [1.0] * len(weights), strict=True)))
 
-    def adapt(self, lr: float, momentum: float, done: float) -> AdaptedStep:
+    def adapt(self, lr: float, momentum: float, done: float, fade_ratio: float = FADE) -> AdaptedStep:
         """Return the slot's settings, given those of a lone island and the share of the run that is ``done``.
 
         Over time, momentum mu multiplies a delta by 1 / (1 - mu). The slot's momentum multiplies it by the effective number
         of islands as well. Up to ``FULL_SUM``, the heaviest island thus makes the progress that it would make alone.
         Normalizing the weights has cancelled the heaviest delta's discount, which the scale restores.
+        The momentum falls to zero over the last ``fade_ratio`` of the run.
         """
-        fade = min(1.0, (1 - done) / FADE)
+        fade = min(1.0, (1 - done) / fade_ratio)
         islands = 1 + (1 / self.weight - 1) * fade
         lr *= math.sqrt(min(1.0, FULL_SUM / islands))
         return AdaptedStep(lr, 1 - (1 - momentum * fade) / islands, self.discount)

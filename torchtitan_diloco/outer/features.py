@@ -28,6 +28,9 @@ class Feature(NamedTuple):
 
 FEATURES: dict[str, Feature] = {
     adaptive.SETTING: Feature("0.4.0", lambda settings: bool(settings.get(adaptive.SETTING))),
+    adaptive.FADE_SETTING: Feature(
+        "0.7.0", lambda settings: settings.get(adaptive.FADE_SETTING, adaptive.FADE) != adaptive.FADE
+    ),
     "semi_sync.apply": Feature("0.5.0", lambda settings: settings.get("semi_sync.apply") == "rebase"),
     pace.SETTING: Feature("0.7.0", lambda settings: bool(settings.get(pace.SETTING))),
 }

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from torchtitan_diloco.outer.adaptive import FADE
 from torchtitan_diloco.outer.shares import Weight
 
 
@@ -20,6 +21,8 @@ class OuterConfig:
     """Use Nesterov momentum ("sgd" only)."""
     adaptive: bool = False
     """Fit the step to each slot's contributors. `lr` and `momentum` are then a lone island's, by default 0.8 and 0.3."""
+    fade_ratio: float = FADE
+    """With `adaptive`, the last share of the run, over which the momentum falls to zero."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """How the outer learning rate falls over the run, from `lr` at its first slot to min_lr_factor times `lr` at its last."""
     min_lr_factor: float = 0.1

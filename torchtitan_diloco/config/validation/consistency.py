@@ -56,7 +56,7 @@ OMITTED_AT_DEFAULT = (
     "semi_sync.gossip.",
     *(f"semi_sync.merge.{key}" for key in ("rules", "ties_density", "dare_drop", "device", "consensus")),
     "semi_sync.merge.iso_c_block",
-    *(f"semi_sync.outer.{key}" for key in ("beta2", "eps", "weight_decay", "adaptive")),
+    *(f"semi_sync.outer.{key}" for key in ("beta2", "eps", "weight_decay", "adaptive", "fade_ratio")),
     *(f"semi_sync.codec.{key}" for key in ("error_decay", "result")),  # also result_feedback
     "semi_sync.optimizer_state.",
     "optimizer.param_groups",

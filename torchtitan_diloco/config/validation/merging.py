@@ -107,6 +107,7 @@ def merging_notes(config: RunConfig) -> Iterator[Finding]:
     for key, readers in _unread_keys(config):
         yield Finding(f"semi_sync.outer.{key}: has no effect without {OUTER} = {readers}", "remove it")
     needs = {
+        "outer.fade_ratio": (sync.outer.adaptive, f"{ADAPTIVE} = true"),
         "merge.ties_density": ("ties" in rules, 'the merge rule "ties"'),
         "merge.dare_drop": ("dare" in rules, 'the merge rule "dare"'),
         "merge.iso_c_block": ("iso_c_fast" in rules, 'the merge rule "iso_c_fast"'),

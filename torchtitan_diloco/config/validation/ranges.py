@@ -78,6 +78,7 @@ SECONDS = Range(lambda v: 0 < v <= LONGEST_S, f"greater than 0 and at most {LONG
 WHOLE_SECONDS = Range(lambda v: 1 <= v <= LONGEST_S, f"from 1 to {LONGEST_S}")
 AT_LEAST_0, AT_LEAST_1 = _least(0), _least(1)
 SHARE = Range(lambda v: 0 <= v <= 1, "from 0 to 1")
+POSITIVE_SHARE = Range(lambda v: 0 < v <= 1, "greater than 0 and at most 1")
 OUTER_LR = Range(lambda v: 0 < v <= 100, "greater than 0 and at most 100")
 BELOW_1 = Range(lambda v: 0 <= v < 1, "at least 0 and less than 1")
 NOT_EMPTY = Range(lambda v: bool(v.strip()), "a non-empty string")
@@ -302,21 +303,22 @@ RANGES: dict[str, Range] = {
     "semi_sync.max_failed_slots": AT_LEAST_0,
     "semi_sync.outer.lr": OUTER_LR,
     "semi_sync.outer.momentum": BELOW_1,
+    "semi_sync.outer.fade_ratio": POSITIVE_SHARE,
     "semi_sync.outer.beta2": BELOW_1,
     "semi_sync.outer.eps": POSITIVE,
     "semi_sync.outer.weight_decay": AT_LEAST_0,
-    "semi_sync.merge.ties_density": Range(lambda v: 0 < v <= 1, "greater than 0 and at most 1"),
+    "semi_sync.merge.ties_density": POSITIVE_SHARE,
     "semi_sync.merge.dare_drop": BELOW_1,
     "semi_sync.merge.iso_c_block": AT_LEAST_1,
     "semi_sync.optimizer_state.exp_avg": AT_LEAST_0,
     "semi_sync.optimizer_state.exp_avg_sq": AT_LEAST_0,
-    "semi_sync.outer.min_lr_factor": Range(lambda v: 0 < v <= 1, "greater than 0 and at most 1"),
+    "semi_sync.outer.min_lr_factor": POSITIVE_SHARE,
     "semi_sync.codec.block": Range(
         lambda v: 2 <= v <= registry.LARGEST_BLOCK and v % 2 == 0,
         f"an even number from 2 to {registry.LARGEST_BLOCK}",
     ),
-    "semi_sync.codec.error_decay": Range(lambda v: 0 < v <= 1, "greater than 0 and at most 1"),
-    "semi_sync.codec.density": Range(lambda v: 0 < v <= 1, "greater than 0 and at most 1"),
+    "semi_sync.codec.error_decay": POSITIVE_SHARE,
+    "semi_sync.codec.density": POSITIVE_SHARE,
 }
 TABLE_RANGES: dict[type, dict[str, Range]] = {
     DataSource: {

@@ -30,6 +30,7 @@ class OuterSettings(Protocol):
     momentum: float
     nesterov: bool
     adaptive: bool
+    fade_ratio: float
     beta2: float
     eps: float
     weight_decay: float

@@ -11,7 +11,7 @@ from typing import Self
 
 import torch
 
-from torchtitan_diloco.outer.adaptive import SETTING, HeaviestDelta
+from torchtitan_diloco.outer.adaptive import FADE, SETTING, HeaviestDelta
 from torchtitan_diloco.outer.kernels.jit import ready
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
@@ -35,15 +35,24 @@ class OuterSGD(OuterOptimizer):
 
     Attributes:
         adaptive: Whether each slot sets the rate, the momentum and the scale (see ``outer.adaptive``).
+        fade_ratio: The last share of the run, over which the adaptive step's momentum falls to zero.
         scale: Multiplies the delta before the step.
     """
 
     adaptive: bool = field(default=False, kw_only=True, repr=False)
+    fade_ratio: float = field(default=FADE, kw_only=True, repr=False)
     scale: float = field(default=1.0, kw_only=True, repr=False)
 
     @classmethod
     def from_settings(cls, settings: OuterSettings, schedule: Schedule) -> Self:
-        return cls(settings.lr, settings.momentum, settings.nesterov, schedule, adaptive=settings.adaptive)
+        return cls(
+            settings.lr,
+            settings.momentum,
+            settings.nesterov,
+            schedule,
+            adaptive=settings.adaptive,
+            fade_ratio=settings.fade_ratio,
+        )
 
     def adapted(self, heaviest: HeaviestDelta | None) -> Self:
         """Raises ValueError if the step is adaptive and the transport has not described the slot's ``heaviest`` delta."""
@@ -51,7 +60,7 @@ class OuterSGD(OuterOptimizer):
             return self
         if heaviest is None:
             raise ValueError(f"{SETTING} needs a transport that passes on the weights with Merged.weighted")
-        return replace(self, **heaviest.adapt(self.lr, self.momentum, self.done)._asdict())
+        return replace(self, **heaviest.adapt(self.lr, self.momentum, self.done, self.fade_ratio)._asdict())
 
     @property
     def state_names(self) -> tuple[str, ...]:

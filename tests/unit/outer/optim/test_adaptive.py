@@ -17,7 +17,7 @@ from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net import hub_messages
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
-from torchtitan_diloco.outer.adaptive import SETTING, HeaviestDelta
+from torchtitan_diloco.outer.adaptive import FADE_SETTING, SETTING, HeaviestDelta
 from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.merge.weighted_mean import Merged, weights
 from torchtitan_diloco.outer.slots import SlotClock
@@ -39,6 +39,11 @@ QUICKSTART = "train_configs/quickstart.toml"
 )
 def test_the_settings_of_a_slot(weight, done, lr, momentum):
     assert HeaviestDelta(weight, 0.5).adapt(0.8, 0.3, done) == pytest.approx((lr, momentum, 0.5))
+
+
+@pytest.mark.parametrize("done, momentum", [(0.5, 0.8), (0.75, 1 - 0.7 / 1.5), (1.0, 0.0)])
+def test_the_momentum_fades_over_the_configured_share(done, momentum):
+    assert HeaviestDelta(0.5, 1).adapt(0.8, 0.6, done, fade_ratio=0.5).momentum == pytest.approx(momentum)
 
 
 def test_a_quarter_of_the_steps_or_of_the_batch_has_half_the_weight():
@@ -92,6 +97,43 @@ def test_a_second_island_adds_its_progress_instead_of_halving_the_first_ones(
         )
         assert fleet.run() == ["done"] * islands
     np.testing.assert_allclose(anchor_of(fleet)[:islands] / 400, arrived, atol=0.02)
+
+
+@pytest.mark.parametrize("method", ["diloco", "decoupled"])
+def test_the_hub_and_the_islands_follow_a_longer_fade(method, tmp_path):
+    """During the fade, the share of each island's steps that arrives falls from 1 to 1/2."""
+    with virtual_network() as network:
+        fleet = adaptive_fleet(
+            network, tmp_path, [1.0, 1.0], 400, method=method, overlap=int(method != "diloco")
+        )
+        fleet.sites[0].config.outer.fade_ratio = 0.8
+        assert fleet.run() == ["done"] * 2
+    np.testing.assert_allclose(anchor_of(fleet)[:2] / 400, 0.2 + 0.8 * 0.75, atol=0.02)
+
+
+def test_only_a_changed_fade_is_compared_and_needs_the_feature():
+    def agreed(*flags):
+        return agreement(load_config(QUICKSTART, [f"--{SETTING}", *flags]).config)
+
+    assert FADE_SETTING not in agreed(f"--{FADE_SETTING}=0.2")
+    assert len(markers(agreed())) == 1
+    changed = agreed(f"--{FADE_SETTING}=0.5")
+    assert changed[FADE_SETTING] == 0.5
+    assert any(FADE_SETTING in marker and "0.7.0" in marker for marker in markers(changed))
+
+
+@pytest.mark.parametrize("ratio", [0, 1.5])
+def test_files_and_the_hub_refuse_a_fade_out_of_range(ratio):
+    with pytest.raises(UserError, match=f"{FADE_SETTING}.*greater than 0 and at most 1"):
+        load_config(QUICKSTART, [f"--{SETTING}", f"--{FADE_SETTING}={ratio}"])
+    settings = settings_of(1, CodecConfig(), 8) | {SETTING: True, FADE_SETTING: ratio}
+    with pytest.raises(ValueError, match=FADE_SETTING):
+        RunSpec.from_json(RunSpec.of(RUN, settings, fragments_of((10,)), False).to_json())
+
+
+def test_a_fade_without_the_adaptive_step_is_not_ignored_silently():
+    notes = load_config(QUICKSTART, [f"--{FADE_SETTING}=0.5"]).notes
+    assert any(f"{FADE_SETTING}: has no effect without {SETTING}" in note for note in notes)
 
 
 @pytest.mark.parametrize("max_staleness", [8, 32])
