@@ -22,11 +22,15 @@ WARM_UP = 0.02
 RATE = "optimizer.lr"
 OUTER_RATE = "semi_sync.outer.lr"
 MOMENTUM = "semi_sync.outer.momentum"
+FADE = "semi_sync.outer.fade_ratio"
+DECAY = "lr_scheduler.decay_ratio"
 ADAPTIVE = "semi_sync.outer.adaptive"
 SYNC_EVERY = "semi_sync.sync_every"
 INNER_MOMENTUM = "optimizer.beta1"
 BATCHES = "batches"
 """How many of the file's batches a step takes at once, in that many times the time. Only the virtual clock has this."""
+WARM_START = "warm_start"
+"""The steps of a model from which all runs of a seed start, which lowers the noise of their differences."""
 INNER_DEFAULTS = {INNER_MOMENTUM: 0.9, BATCHES: 1}
 """A run is the same with and without these settings."""
 DECOUPLED = {
@@ -73,6 +77,7 @@ class Model:
 TINY = Model("tiny.toml", ("gcide",), 4096, batches=8000, held_out_sequences=2048)
 SMALL = Model("base.toml", ("gcide",), 16384, batches=62_000, held_out_sequences=2048)
 LARGE = Model("large.toml", ("gcide", "wn", "foldoc"), None, batches=15_000, held_out_sequences=8192)
+LONG_TEXT = replace(LARGE, file="long_text.toml", batches=34_000, held_out_sequences=4096)
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,6 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from benchmarks.speed_up.arms import Model
 from benchmarks.speed_up.workloads import Weights, held_out, initial, titan_model
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.island.bfloat16 import cpu_has_bfloat16
 from torchtitan_diloco.titan.model import run_model
 from torchtitan_diloco.titan.shape import shape_of
 
@@ -101,7 +100,9 @@ def held_out_loss(model: Model, weights: Weights) -> float:
 
 def precision(model: Model) -> str:
     """Return the model's mixed precision, or float32 on a CPU that has no instructions for bfloat16."""
-    return model.config({}).training.mixed_precision_param if cpu_has_bfloat16() else "float32"
+    # oneDNN's own check also passes on older CPUs with AVX-512, where it emulates bfloat16 slowly.
+    is_native = torch.cpu._is_avx512_bf16_supported()
+    return model.config({}).training.mixed_precision_param if is_native else "float32"
 
 
 @cache

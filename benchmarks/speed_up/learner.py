@@ -7,9 +7,10 @@ import torch
 from torch import nn
 
 from benchmarks.speed_up.arms import Run
-from benchmarks.speed_up.compiled_step import compiled_step
-from benchmarks.speed_up.workloads import Weights, initial, schedule
-from harness.character_model import fast_products, register
+from benchmarks.speed_up.compiled_step import compiled_step, precision
+from benchmarks.speed_up.muon import Float32Muon
+from benchmarks.speed_up.workloads import Weights, schedule
+from harness.character_model import register
 from harness.sites import Site
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.muon import split_group
@@ -25,17 +26,16 @@ class Learner:
         site: The site that runs the island, if it has a hub.
     """
 
-    def __init__(self, run: Run, island: int, batches: Iterator[torch.Tensor]) -> None:
+    def __init__(self, run: Run, island: int, start: Weights, batches: Iterator[torch.Tensor]) -> None:
         model = run.arm.model
         self.config = model.config(run.island_settings(island))
         self.site: Site | None = None
-        self.weights = {
-            name: nn.Parameter(tensor.clone()) for name, tensor in initial(model, run.seed).items()
-        }
+        self.weights = {name: nn.Parameter(tensor.clone()) for name, tensor in start.items()}
         module = nn.Module()
         for name, parameter in self.weights.items():
             register(module, name, parameter)
-        self.replica = Replica([module], _optimizers(self.config, self.weights))
+        muon = Float32Muon if precision(model) == "float32" else torch.optim.Muon
+        self.replica = Replica([module], _optimizers(self.config, self.weights, muon))
         self._batches = batches
         self._batches_per_step = run.batches_per_step
         self._step = compiled_step(model, run.batches_per_step)
@@ -58,8 +58,7 @@ class Learner:
             group = optimizer.param_groups[0]
             group["lr"] *= self._schedule(position)  # the method may have lowered the rate for a warm-up
             rate = group["lr"]
-            with fast_products():
-                optimizer.step()
+            optimizer.step()
             group["lr"] = self.config.optimizer.lr
         self._latest.append(batch)
         self._losses_and_rates.append((loss.item(), rate))
@@ -81,7 +80,9 @@ class Learner:
         return own, anchors
 
 
-def _optimizers(config: RunConfig, weights: Weights) -> list[torch.optim.Optimizer]:
+def _optimizers(
+    config: RunConfig, weights: Weights, muon: type[torch.optim.Muon]
+) -> list[torch.optim.Optimizer]:
     """Return AdamW, and Muon if the run has it, with the trainer's parameter groups."""
     options = config.optimizer
     group = {
@@ -95,4 +96,4 @@ def _optimizers(config: RunConfig, weights: Weights) -> list[torch.optim.Optimiz
     dimensions = {name: weight.ndim for name, weight in weights.items()}
     groups = split_group(group, dimensions) if options.name == "Muon" else {"AdamW": group}
     adamw = torch.optim.AdamW([groups["AdamW"]], fused=True)
-    return [adamw, torch.optim.Muon([groups["Muon"]])] if "Muon" in groups else [adamw]
+    return [adamw, muon([groups["Muon"]])] if "Muon" in groups else [adamw]

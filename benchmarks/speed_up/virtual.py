@@ -7,17 +7,17 @@ import threading
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import torch
 
-from benchmarks.speed_up.arms import Model, Run
+from benchmarks.speed_up.arms import DECAY, RATE, WARM_START, Arm, Model, Run
 from benchmarks.speed_up.compiled_step import held_out_loss, precision
 from benchmarks.speed_up.corpus import prepare_corpus
 from benchmarks.speed_up.learner import Learner
 from benchmarks.speed_up.results import Outcome
-from benchmarks.speed_up.workloads import Weights, batches
+from benchmarks.speed_up.workloads import Weights, batches, initial
 from harness.events import events
 from harness.sites import Site, setup_of, virtual_network
 from harness.virtual_network import Route
@@ -28,6 +28,7 @@ from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.observe.tokens import TokenCounts, total
 from torchtitan_diloco.semi_sync import make_method
 
+WARM_START_RATE = 0.008
 LEASE_STEPS = 30.0
 """The hub's heartbeat timeout. No island fails, so a long one only saves the work of simulating heartbeats."""
 
@@ -45,12 +46,14 @@ def train(run: Run) -> Outcome:
     """Return the run's final held-out ``loss``, its ``time`` in batches of the fastest island, and its counts."""
     model = run.arm.model
     islands = len(run.arm.slowdowns)
-    data = batches(model, run.seed)
+    warm_steps = run.settings.get(WARM_START, 0)
+    start = _warm_start(model, run.seed, warm_steps) if warm_steps else initial(model, run.seed)
+    data = batches(model, run.seed)[warm_steps:]
     if run.arm.method == "equal":
         unread = [iter(data[island::islands]) for island in range(islands)]
     else:
         unread = [iter(data)] * islands  # whichever island is ready takes the next batch
-    learners = [Learner(run, island, unread[island]) for island in range(islands)]
+    learners = [Learner(run, island, start, unread[island]) for island in range(islands)]
     if learners[0].config.semi_sync.traits.gossip:
         weights, outcome = _with_gossip(learners)
     elif learners[0].config.semi_sync.traits.standalone:
@@ -61,6 +64,16 @@ def train(run: Run) -> Outcome:
     else:
         weights, outcome = _through_hub(run, learners)
     return {"loss": held_out_loss(model, weights), "precision": precision(model)} | outcome
+
+
+@cache
+def _warm_start(model: Model, seed: int, steps: int) -> Weights:
+    """Return the weights after the seed's first batches, at a rate that does not decay."""
+    run = Run(Arm("warm start", "alone", model=model), steps, seed, {RATE: WARM_START_RATE, DECAY: 0.0})
+    learner = Learner(run, 0, initial(model, seed), iter(batches(model, seed)))
+    for step in range(1, steps + 1):
+        learner.train(step)
+    return {name: weight.detach() for name, weight in learner.weights.items()}
 
 
 def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcome]:

@@ -91,6 +91,26 @@ def test_the_fleet_has_the_method_of_the_recipe():
     assert {key for key in arms.DECOUPLED if get(config, key) != fleet[key]} == set()
 
 
+def test_muon_in_float32_differs_from_pytorchs_only_by_rounding():
+    import torch
+
+    from benchmarks.speed_up.muon import Float32Muon
+
+    def changes(optimizer):
+        torch.manual_seed(0)
+        start = [torch.randn(shape) for shape in [(8, 24), (24, 8), (16, 8)]]
+        weights = [tensor.clone() for tensor in start]
+        muon = optimizer(weights, lr=0.1, momentum=0.9, adjust_lr_fn="match_rms_adamw")
+        for _ in range(3):
+            for weight in weights:
+                weight.grad = torch.randn_like(weight)
+            muon.step()
+        return torch._foreach_sub(weights, start)
+
+    for own, expected in zip(changes(Float32Muon), changes(torch.optim.Muon), strict=True):
+        assert (own - expected).norm() < 0.03 * expected.norm()
+
+
 def test_fragments_take_turns_on_the_hubs_link():
     from harness.virtual_network import VirtualNetwork
 
