@@ -1,13 +1,11 @@
 """The comparisons of methods and merge rules are fair, and the docs and `validate` agree with them."""
 
-from contextlib import suppress
-
 import pytest
 
 from benchmarks import method_loss
 from benchmarks.method_loss import ISLANDS, METHODS, RESULTS, RULES, STEPS, against_advised
 from benchmarks.speed_up.comparison import Comparison
-from benchmarks.speed_up.results import NotRun, Results
+from benchmarks.speed_up.results import Results
 from harness.releases import REPO
 from torchtitan_diloco.config.validation.tuning import HARMFUL_AT_LOW_LR, HARMFUL_MOMENTUM, STUDIED_LR
 
@@ -28,11 +26,10 @@ def test_the_arms_have_the_same_trials_and_merge_the_same_tokens(published):
     assert len({search.trials for search in RULES.values()}) == 1
     comparison = Comparison(published, METHODS | RULES)
     for arm, search in (METHODS | RULES).items():
-        with suppress(NotRun):  # an arm without all of its runs has no row
-            assert comparison.search(arm)[1] == search.trials, arm.name
-            if arm.method == "equal":
-                merged = {outcome["merged"] for outcome in comparison.outcomes(arm, STEPS)}
-                assert merged == {ISLANDS * STEPS * 128}, arm.name
+        assert comparison.search(arm)[1] == search.trials, arm.name
+        if arm.method == "equal":
+            merged = {outcome["merged"] for outcome in comparison.outcomes(arm, STEPS)}
+            assert merged == {ISLANDS * STEPS * 128}, arm.name
 
 
 @pytest.mark.parametrize("interval, momentum", HARMFUL_MOMENTUM)
