@@ -113,6 +113,7 @@ def test_the_contracted_sections_are_there() -> None:
         "semi_sync.outer.momentum": 0.9,
         "semi_sync.outer.nesterov": True,
         "semi_sync.outer.adaptive": False,
+        "semi_sync.outer.fade_ratio": 0.2,
         "semi_sync.outer.schedule": "constant",
         "semi_sync.outer.min_lr_factor": 0.1,
         "semi_sync.merge.method": "mean",
