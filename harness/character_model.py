@@ -6,23 +6,15 @@ Shape suffixes: M islands, B samples, L positions, T = B * L, D width, V vocabul
 
 import copy
 import math
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import nn
 
 from harness.character_text import VOCABULARY
-from torchtitan_diloco.island.bfloat16 import Float32Products, cpu_has_bfloat16
 
 HEAD_DIM = 16
 MAX_GRAD_NORM = 1.0
-
-
-def fast_products() -> AbstractContextManager[Any]:
-    """Emulate bfloat16 products if this CPU has no instructions for them."""
-    return nullcontext() if cpu_has_bfloat16() else Float32Products()
 
 
 def initial_weights(dim: int, layers: int, seq_len: int, seed: int) -> dict[str, torch.Tensor]:

@@ -18,7 +18,7 @@ import httpcore
 import httpx
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.listening import is_loopback
+from torchtitan_diloco.listening import bracketed, is_loopback
 
 RUN, ISLAND, INCARNATION = "x-diloco-run", "x-diloco-island", "x-diloco-incarnation"
 EPOCH, CHECKSUM = "x-diloco-epoch", "x-diloco-xxh3"
@@ -270,4 +270,4 @@ def as_header(run_id: str) -> str:
 
 def host_of(url: str) -> str:
     host = urlsplit(url).hostname or ""
-    return f"[{host}]" if ":" in host else host
+    return bracketed(host)

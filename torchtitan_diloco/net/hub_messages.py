@@ -246,7 +246,7 @@ class RunSpec:
     def carry(self, state: OuterState) -> OuterState | None:
         """Convert a state from another spec to this one. Return None if it is incompatible."""
         new, old = self.blank(), state
-        sizes = tuple(fragment.numel for fragment in old.fragments)
+        sizes = tuple(old.sizes)
         same_state = new.optimizer.state_names == old.optimizer.state_names
         same_data = self.is_elastic or (self.hand_over == old.hand_over and old.leases is None)
         if sizes != self.sizes or not same_state or not same_data:
