@@ -67,9 +67,10 @@ run_full_tier() {
     fi
     [ ! -s "$progress" ] || status=0
     trap 'case $? in 1 | 2 | 130) echo "$0: add --continue to this command to run the tests that have not passed" >&2 ;; esac' EXIT
-    run_pytest --progress "$progress" --tiers quick,ci,slow "${parallel[@]}" "${arguments[@]}"
+    # As a word of its own, the file would count as a test path, and pytest would not find tests/conftest.py.
+    run_pytest --progress="$progress" --tiers quick,ci,slow "${parallel[@]}" "${arguments[@]}"
     echo "The tests that bound elapsed time, if any, now run alone."
-    run_pytest --progress "$progress" "${arguments[@]}" --tiers timed -n 0
+    run_pytest --progress="$progress" "${arguments[@]}" --tiers timed -n 0
     [ "$status" != 0 ] || echo "No test failed, and $(wc -l < "$progress") have passed."
 }
 

@@ -1,4 +1,4 @@
-"""The pytest plug-in that lets an interrupted run continue: ``--progress FILE`` lists the tests that have passed."""
+"""The pytest plug-in that lets an interrupted run continue: ``--progress=FILE`` lists the tests that have passed."""
 
 from pathlib import Path
 

@@ -31,13 +31,18 @@ def run(tmp_path):
     (tmp_path / "scripts/venv.sh").write_text("install_package() { :; }")
     (tmp_path / "scripts/test_env.sh").write_text("install_gc_hook() { :; }")
     (tmp_path / ".venv").symlink_to(sys.prefix)
-    (tmp_path / "test_suite.py").write_text(SUITE.format(tiers=TIERS))
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/test_suite.py").write_text(SUITE.format(tiers=TIERS))
+    # As in the real suite, pytest knows the script's options only after it has found this file.
+    (tmp_path / "tests/conftest.py").write_text(
+        'pytest_plugins = ["tests.helpers.tiers", "tests.helpers.progress"]'
+    )
     environment = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST_", "DILOCO_SEED"))}
     environment |= {
         "PYTHONPATH": str(REPO),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_DEBUG_TEMPROOT": str(tmp_path),
-        "PYTEST_PLUGINS": "xdist.plugin,tests.helpers.tiers,tests.helpers.progress",
+        "PYTEST_PLUGINS": "xdist.plugin",
     }
 
     def run(*arguments):
@@ -52,7 +57,7 @@ def run(tmp_path):
     "arguments, ran",
     [
         ("", ["quick parallel"]),
-        ("test_suite.py", ["quick alone", "ci alone"]),
+        ("tests/test_suite.py", ["quick alone", "ci alone"]),
         ("--ci", ["ci parallel"]),
         ("--sweep", ["sweep parallel random"]),
         ("--full -k timed -n 2", ["timed alone"]),
