@@ -31,7 +31,8 @@ from benchmarks.speed_up.search import Point, Search
 
 RESULTS = PUBLISHED.with_name("outer_momentum.jsonl")
 INTERVAL = 20
-RATES = {50: (0.008, 0.016, 0.032), 200: (0.004, 0.008, 0.016), 800: (0.002, 0.004, 0.008)}
+ROUNDS = (50, 200, 800)
+RATES = {50: (0.008, 0.016, 0.032), 200: (0.004, 0.008, 0.016)}
 """The inner rates of the first three trials, by the number of rounds."""
 SHARED = {SYNC_EVERY: INTERVAL, OUTER_RATE: 0.8, WARM_START: 200}
 CENTER = {MOMENTUM: 0.5, FADE: 0.5, DECAY: 0.6}
@@ -48,6 +49,8 @@ LADDERS = {
 }
 TRIALS = 16
 """The center, the corners and seven moves from the best of them."""
+LONG_TRIALS = 10
+"""The longest runs are costly, so their search starts from the best settings for a quarter of the rounds."""
 DEFAULT_STEP = {MOMENTUM: 0.3, FADE: 0.2}
 
 ALONE = Arm("One", "alone", model=LONG_TEXT)
@@ -59,6 +62,10 @@ ARMS = {"one": ALONE, "three": UNEQUAL, "two": EQUAL}
 def best_settings(results: Results, arm: Arm, rounds: int) -> Point:
     """Tune an arm at full length. Two equal islands take the settings of the three unequal ones. Raises NotRun."""
     tuned = UNEQUAL if arm == EQUAL else arm
+    if rounds not in RATES:
+        shorter = best_settings(results, tuned, rounds // 4)
+        search = Search([shorter | {RATE: shorter[RATE] / 2}], LADDERS, LONG_TRIALS, rounds * INTERVAL)
+        return Comparison(results, {tuned: search}).search(tuned)[0]
     # Simulating the recipe's 20 fragments would take several times as long as the training.
     shared = SHARED | {"semi_sync.fragments": 1 if arm == ALONE else 2}
     rates = [shared | CENTER | {RATE: rate} for rate in RATES[rounds]]
@@ -93,7 +100,7 @@ def table(results: Results, lengths: Sequence[int], arms: Sequence[Arm]) -> Iter
 def main(argv: Sequence[str]) -> None:
     parser = make_parser(__doc__, RESULTS)
     parser.add_argument(
-        "--rounds", type=int, nargs="+", choices=RATES, default=[*RATES], help="only these lengths"
+        "--rounds", type=int, nargs="+", choices=ROUNDS, default=ROUNDS, help="only these lengths"
     )
     parser.add_argument(
         "--islands",
