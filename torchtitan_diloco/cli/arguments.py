@@ -75,6 +75,11 @@ class Argument:
         return "--" + (self.marked("name") or self.field.name).replace("_", "-")
 
     @property
+    def takes_list(self) -> bool:
+        """Whether several values follow one flag. With ``UseAppendAction``, the flag is repeated instead."""
+        return get_origin(self.kind) is tuple and tyro.conf.UseAppendAction not in self.marks
+
+    @property
     def others(self) -> list[Also]:
         return [mark for mark in self.marks if isinstance(mark, Also)]
 
@@ -141,7 +146,7 @@ class Parser(Generic[T]):
         if self.with_settings and chosen is self.with_settings:
             _suggest_settings(own, arguments)
         # tyro would keep only the last occurrence of a flag that takes several values.
-        lists = [argument.spelling for argument in arguments if get_origin(argument.kind) is tuple]
+        lists = [argument.spelling for argument in arguments if argument.takes_list]
         words = merge_repeated([*first, *respell(own[len(first) :], arguments)], lists)
         description = self.summary if self.subcommands else None
         options = tyro.cli(self.options, args=words, prog=f"{PROGRAM} {self.name}", description=description)

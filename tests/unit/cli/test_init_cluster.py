@@ -94,6 +94,14 @@ def test_a_slower_link_gets_a_longer_interval_and_text_stays_text(command):
 TWO = f"--sites lumi snellius {WAN}"
 
 
+def test_each_site_may_have_its_own_link_and_step_time(command):
+    command(f"init {TWO} --step-s 1 -o equal.toml")
+    printed = command(f"init {TWO} --wan 2Gbit,5ms --step-s 1 --step-s 4 -o unequal.toml")
+    assert f"plan unequal.toml {WAN} --wan 2Gbit,5ms" in printed
+    equal, unequal = (load_config(f"{name}.toml").config.training.steps for name in ("equal", "unequal"))
+    assert unequal / equal == pytest.approx(2 / 1.25, rel=0.02)
+
+
 @pytest.mark.parametrize(
     "options, message",
     [
