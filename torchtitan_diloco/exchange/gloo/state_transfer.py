@@ -71,11 +71,23 @@ class StateTransfer:
         )
         connection.last_received = lambda: self.rendezvous.last_received
         if hello.finished:
-            # With elastic data, sites may have been added and retired.
-            expected = set(state.leases.islands if state.leases else range(hello.num_islands))
-            expected -= set(self.rendezvous.finished_islands(state))
-            return self.rendezvous.serve(lambda: connection.behind(expected))
+            return self._serve_final_state(hello, state)
         return self.rendezvous.join(state)
+
+    def _serve_final_state(self, hello: Hello, state: OuterState) -> Joined:
+        """Stay until the other islands have finished too, or one of them shows a rollback."""
+        membership = self._connection.membership
+        # With elastic data, sites may have been added and retired.
+        islands = set(state.leases.islands if state.leases else range(hello.num_islands))
+        unfinished = islands - set(self.rendezvous.finished_islands(state))
+        until = time.monotonic() + membership.hold_s
+
+        def behind() -> list[int]:
+            # An island keeps its end mark after a rollback, so the marks count only once its job had time to appear.
+            trusts_marks = membership.seen_as("ready") and time.monotonic() > until
+            return self._connection.behind(unfinished if trusts_marks else islands)
+
+        return self.rendezvous.serve(behind)
 
     def progress(self, step: int) -> None:
         self.server.step = step
