@@ -225,6 +225,10 @@ def check_checkpoint(island: int, folder: Path, results: list[Result], outer: Ou
         )
         for f in range(fragments)
     ]
+    if any("last_merges" in entry for entry in description["fragments"]):  # only gloo records them
+        for result in results:
+            merges = described[result.fragment].setdefault("last_merges", {})
+            merges.update(dict.fromkeys(map(str, result.participants), result.slot))
     expect(f"{where}, fragments", description["fragments"], described)
 
 

@@ -101,14 +101,7 @@ class Gateway:
     def settle(self, timeout_s: float = 20.0) -> Outcome:
         outcome = self.transport.result(self.state.slot, timeout_s)
         assert outcome is not None, f"no outcome in {timeout_s} s; waiting for {self.transport.waiting()}"
-        if outcome.status == "committed":
-            assert outcome.advance is not None
-            self.state.commit(
-                outcome.slot, 0, outcome.advance, list(outcome.participants), outcome.tokens,
-                outcome.advanced, outcome.members,
-            )  # fmt: skip
-        elif outcome.status == "failed":
-            self.state.fail(outcome.slot)
+        outcome.apply(self.state, 0)
         self.transport.publish(self.state)
         return outcome
 
