@@ -9,6 +9,7 @@ from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.gloo import connection, membership_file
+from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.gloo.start_rule import StartRule
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
@@ -112,6 +113,28 @@ def test_exactly_one_of_the_islands_that_stop_together_resumes_alone(run, skew_s
     stop(run, *run.sites, skew_s=skew_s)
     restart()
     assert sum(resumes_alone(run, site) for site in run.sites) == 1
+
+
+def test_a_restart_includes_a_peer_with_the_same_state_although_the_quorum_is_late(run, monkeypatch):
+    """The heartbeats of earlier jobs can delay a quorum. A slot without the peer would discard its unmerged steps."""
+    stop(run, *run.sites)
+    restart = Rendezvous._restart
+    present = []
+
+    def restart_with_late_quorum(rendezvous, state):
+        lighthouse = run.network.lighthouse
+        lighthouse.tick = lambda: None
+        clock = run.network.clock
+        clock.at(clock.now + 2 * SETTINGS.heartbeat_timeout_s, lambda: vars(lighthouse).pop("tick", None))
+        joined = restart(rendezvous, state)
+        present.append(joined.present)
+        return joined
+
+    monkeypatch.setattr(Rendezvous, "_restart", restart_with_late_quorum)
+    for site in run.sites:
+        run.start_job(site)
+    assert training(run, 150) == run.sites
+    assert present == [(0, 1)]
 
 
 @pytest.mark.parametrize("run", [3], indirect=True)

@@ -374,15 +374,21 @@ class Rendezvous:
         """Continue from this island's state. The other islands join as they would join any running island."""
         self._adopted(state, self._hello.step)
         self._membership.update(phase="ready")
-        until = time.monotonic() + self._membership.hold_s
+
+        def is_listed(peers: View) -> bool:
+            return self._membership.seen_as("ready")
 
         def have_joined(peers: View) -> bool:
             # An island with the same state needs no download, and keeps its unmerged steps if no slot passes it.
             equal = [p for p in founders(peers) if presence(p).standing == state.standing]
-            return self._membership.seen_as("ready") and (not equal or time.monotonic() > until)
+            return not equal or time.monotonic() > until
 
         self._deadline.restart()
-        self._wait("admission", have_joined, keep_waiting=lambda _: time.monotonic() < until)
+        until = time.monotonic() + self._membership.hold_s
+        self._wait("admission", is_listed, keep_waiting=lambda _: time.monotonic() < until)
+        # The peers could not begin to join before this quorum, which the heartbeats of earlier jobs may have delayed.
+        until = time.monotonic() + self._membership.hold_s
+        self._wait("admission", have_joined, keep_waiting=lambda _: True)
         return self._with_present(Joined(self._hello.step))
 
     def _await_routes(self) -> bool:
