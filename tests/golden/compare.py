@@ -91,13 +91,14 @@ def check_run(
     coarse: Mapping[int, frozenset[str]] | None = None,
     failed: Collection[int] = (),
     healed: Collection[tuple[int, int]] = (),
+    gloo: bool = False,
 ) -> list[Result]:
     """Raises Mismatch unless every island's run is the reference's. Returns the reference's states.
 
     paces: also hold the moments of sends and applies, and the islands' own parameters, against the reference's. coarse: by
     island, the names of tensors trained in bfloat16. failed: slots that must have failed; of the others, those in which
     somebody had made a step must have committed. healed: (island, slot) where the island must have taken the slot's result
-    from another; not the first island.
+    from another; not the first island. gloo: the checkpoints must also record each island's last merge.
     """
     folders = {i: run / f"island-{i}" for i in islands}
     rounded = {i: (coarse or {}).get(i, frozenset()) for i in islands}
@@ -133,7 +134,7 @@ def check_run(
         expect(f"island {i}, slots", [event["round"] for event in events[i]], numbers)
         taken = {slot for island, slot in healed if island == i}
         check_events(i, events[i], results, taken)
-        check_checkpoint(i, last_checkpoint(folders[i]), results, outer)
+        check_checkpoint(i, last_checkpoint(folders[i]), results, outer, gloo)
         if paces is not None:
             counts = {slot: sent[i] for slot, sent in sends.items()}
             check_counts(i, counts, results, outer, paces)
@@ -187,7 +188,7 @@ def check_events(
         expect(f"{where}, tokens", event["tokens"], result.tokens)
 
 
-def check_checkpoint(island: int, folder: Path, results: list[Result], outer: Outer) -> None:
+def check_checkpoint(island: int, folder: Path, results: list[Result], outer: Outer, gloo: bool) -> None:
     """The final anchors, momenta and residuals, and what is said of them."""
     fragments = outer.fragments
     files = folder.glob("*.safetensors")
@@ -225,7 +226,7 @@ def check_checkpoint(island: int, folder: Path, results: list[Result], outer: Ou
         )
         for f in range(fragments)
     ]
-    if any("last_merges" in entry for entry in description["fragments"]):  # only gloo records them
+    if gloo:
         for result in results:
             merges = described[result.fragment].setdefault("last_merges", {})
             merges.update(dict.fromkeys(map(str, result.participants), result.slot))

@@ -82,7 +82,7 @@ def runs(tmp_path_factory) -> Path:
 
 @pytest.mark.parametrize("name", RUNS)
 def test_reference_reproduces_every_anchor_and_the_final_momentum(name, runs):
-    results = check_run(runs / name, [0, 1], RUNS[name].case.outer())
+    results = check_run(runs / name, [0, 1], RUNS[name].case.outer(), gloo=True)
     assert len(results) == 3
     assert len({result.digest for result in results}) == 3, "the anchor did not move"
 
@@ -91,7 +91,9 @@ def test_reference_reproduces_every_anchor_and_the_final_momentum(name, runs):
 def test_reference_reproduces_streaming_and_every_islands_own_parameters(name, runs):
     run = (STREAMING | CODECS)[name]
     ranks = [len(processes) for processes in run.islands]
-    results = check_run(runs / name, range(len(ranks)), run.case.outer(name), paces=paces(run.plans, ranks))
+    results = check_run(
+        runs / name, range(len(ranks)), run.case.outer(name), paces=paces(run.plans, ranks), gloo=True
+    )
     assert len({result.digest for result in results}) == len(results) >= 8
 
 
@@ -117,7 +119,7 @@ def test_digests_are_equal_whatever_the_vector_width_and_the_number_of_threads(t
         first, second = [[event["digest"] for event in rounds(run / f"island-{i}")] for i in (0, 1)]
         assert first == second
         assert len(set(first)) == 5
-        check_run(run, [0, 1], Case(method).outer())
+        check_run(run, [0, 1], Case(method).outer(), gloo=True)
 
 
 OWNERS = {
@@ -140,7 +142,7 @@ def test_slices_of_five_islands_are_merged_by_their_owners(tmp_path):
     run_gloo(tmp_path, list(OWNERS.values()), timeout_s=150)
     for name, run in OWNERS.items():
         outer = run.case.outer(name, islands=5)
-        results = check_run(tmp_path / name, range(5), outer, paces=paces(run.plans))
+        results = check_run(tmp_path / name, range(5), outer, paces=paces(run.plans), gloo=True)
         assert len({result.digest for result in results}) == len(results) >= 3
         if run.case.feedback:
             assert all(len(result.owned) == 5 for result in results)

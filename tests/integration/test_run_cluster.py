@@ -134,7 +134,7 @@ def test_the_reference_reproduces_them_bit_for_bit(islands: list[HandStarted], t
         (tmp_path / f"island-{island}").symlink_to(one.island(island).absolute())
     amended = [{key: e[key] for key in ("id", "slot", "changes")} for e in islands[0].events(0, "amend")]
     outer = Outer(lr=0.7, momentum=0.9, nesterov=True, weight="tokens", amendments=amended)
-    results = check_run(tmp_path, [0, 1], outer)
+    results = check_run(tmp_path, [0, 1], outer, gloo=True)
     assert [result.slot for result in results] == list(islands[0].digests(0))
     assert results[-1].anchor.size > 1_000_000
     assert results[0].weights == (0.8, 0.2)
