@@ -44,10 +44,9 @@ def _exit_with_benchmark() -> None:
 
 
 def server(words: list[str]) -> None:
-    """Run a command of `torchtitan-diloco`, unless there is none."""
-    if words:
-        sys.argv[1:] = words
-        cli.main()
+    """Run a command of `torchtitan-diloco`."""
+    sys.argv[1:] = words
+    cli.main()
 
 
 def before(owner: type, name: str, hook: Callable[..., None]) -> None:

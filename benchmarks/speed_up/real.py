@@ -39,7 +39,7 @@ def counts(islands: Sequence[Path]) -> Outcome:
 
 
 def write_files(run: Run, settings: Sequence[Settings], folder: Path) -> list[str]:
-    """Write each island's TOML file with its ``settings``. Return the command of the hub or Lighthouse, if it needs one."""
+    """Write each island's TOML file with its ``settings``. Return the command of the hub or Lighthouse."""
     base = tomllib.loads(run.arm.model.path.read_text())
     bind = f"{address(len(settings))}:{PORT}"
     has_lighthouse = settings[0].get("transport.kind") == "gloo"
@@ -64,7 +64,7 @@ def write_files(run: Run, settings: Sequence[Settings], folder: Path) -> list[st
     if has_lighthouse:
         return ["lighthouse", "island-0.toml", "--bind", bind]
     options = ["--hub.bind", bind, "--hub.dir", "hub", *write_tokens(folder, len(settings))]
-    return [] if settings[0]["semi_sync.method"] == "none" else ["hub", "serve", "island-0.toml", *options]
+    return ["hub", "serve", "island-0.toml", *options]
 
 
 def start(wan: Wan, site: int, folder: Path, program: Callable[[], None]) -> BaseProcess:

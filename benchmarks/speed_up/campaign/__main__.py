@@ -17,19 +17,19 @@ from pathlib import Path
 
 from benchmarks.speed_up.arms import SMALL
 from benchmarks.speed_up.campaign import comparison, report
-from benchmarks.speed_up.campaign.arms import SEARCHES
+from benchmarks.speed_up.campaign.arms import ARMS
 from benchmarks.speed_up.command import make_parser, run_command
 from benchmarks.speed_up.report import printed, settings_table
 from benchmarks.speed_up.results import REAL, NotRun, Results
 from torchtitan_diloco.errors import UserError
 
-ARMS = {arm.name: arm for arm in SEARCHES}
+BY_NAME = {arm.name: arm for arm in ARMS}
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = make_parser(__doc__, comparison.RESULTS)
     parser.add_argument(
-        "--arms", nargs="+", choices=ARMS, help="train only these; processes can share one file"
+        "--arms", nargs="+", choices=BY_NAME, help="train only these; processes can share one file"
     )
     parser.add_argument(
         "--keep", type=Path, help="an existing folder in which each run's logs and checkpoints stay"
@@ -58,8 +58,8 @@ def train(options: argparse.Namespace) -> None:
     logging.disable(logging.WARNING)
     results = Results(options.results, {REAL: partial(scheduler.train, keep=options.keep)})
     corpus.prepare_corpus(SMALL)
-    for name in options.arms or ARMS:
-        comparison.outcomes(results, ARMS[name])
+    for name in options.arms or BY_NAME:
+        comparison.outcomes(results, BY_NAME[name])
 
 
 def plot(results: Results, path: Path) -> None:
@@ -77,7 +77,7 @@ def main(argv: Sequence[str]) -> None:
     if options.train:
         train(options)
     stored = Results(options.results, {})
-    settings = settings_table(SEARCHES, partial(comparison.search, stored))
+    settings = settings_table(ARMS, partial(comparison.search, stored))
     print(printed(report.summary(stored), report.by_week(stored), settings))
     if options.plot:
         plot(stored, options.plot)

@@ -6,7 +6,6 @@ from functools import cached_property
 
 from benchmarks.speed_up.arms import (
     ADAPTIVE,
-    DECOUPLED,
     RATE,
     RECIPE_SPEEDS,
     SMALL,
@@ -16,7 +15,8 @@ from benchmarks.speed_up.arms import (
     Run,
 )
 from benchmarks.speed_up.campaign.calendar import Calendar
-from benchmarks.speed_up.search import OUTER_LADDERS, OUTER_STEP, Search
+from benchmarks.speed_up.campaign.init_file import HUB_SITES, LIGHTHOUSE_SITES, written_by_init
+from benchmarks.speed_up.search import OUTER_STEP, Search
 from harness.settings import Settings
 
 STEPS_PER_HOUR = 50
@@ -30,8 +30,6 @@ SAVE_EVERY = 60
 HEARTBEAT_TIMEOUT_S = 1.5
 """The recipes' minute would be 0.08 s, which two shared cores cannot meet."""
 METHOD = "semi_sync.method"
-SCALED_RATE = "scaled_rate"
-"""The key that scales each site's inner rate by the square root of its batch."""
 SHARE = "share"
 """The key of the part of `Campaign.possible_steps` that a run is planned to reach."""
 
@@ -40,36 +38,19 @@ LIGHTHOUSE = Arm("lighthouse", "lighthouse", RECIPE_SPEEDS, model=SMALL)
 STOCK = Arm("torchft", "torchft", RECIPE_SPEEDS, model=SMALL)
 ALONE = Arm("alone", "alone", model=SMALL)
 
-TRIALS = 9
 TRIAL_STEPS = 106 * STEPS_PER_HOUR
 """In the calendar of the tuning seed, each site has had two jobs by then."""
-RATES = {RATE: (0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128)}
-START = {RATE: 0.008, SYNC_EVERY: 60}
-STREAMING = {"semi_sync.fragments": 3, "semi_sync.overlap": 2, "semi_sync.mix_alpha": 0.25}
-"""TorchTitan divides a model by layers, and this one into at most three fragments."""
-STOCK_DILOCO = START | {METHOD: "diloco"} | STREAMING
-STOCK_LOCAL_SGD = START | {METHOD: "local_sgd"}
-STOCK_TRIALS = [
-    STOCK_DILOCO,
-    STOCK_LOCAL_SGD,
-    *(STOCK_DILOCO | {RATE: rate} for rate in (0.004, 0.016)),
-    *(STOCK_DILOCO | {SYNC_EVERY: steps} for steps in (30, 120)),
-    STOCK_LOCAL_SGD | {RATE: 0.016, SCALED_RATE: True},
-    *(STOCK_DILOCO | {RATE: rate, SCALED_RATE: True} for rate in (0.008, 0.011)),
-]
-"""TorchTitan fixes the outer step, so the trials vary what it does let a user set."""
-LONE_DILOCO = {METHOD: "diloco", SYNC_EVERY: 20} | OUTER_STEP
-SEARCHES = {
-    HUB: Search([START | OUTER_STEP], RATES | OUTER_LADDERS, TRIALS, TRIAL_STEPS),
-    LIGHTHOUSE: Search([START | OUTER_STEP], RATES | OUTER_LADDERS, TRIALS, TRIAL_STEPS),
-    STOCK: Search(STOCK_TRIALS, {}, TRIALS, TRIAL_STEPS),
-    ALONE: Search(
-        [{RATE: rate} | method for rate in (0.008, 0.016) for method in (LONE_DILOCO, {METHOD: "none"})],
-        RATES | OUTER_LADDERS,
-        TRIALS,
-        TRIAL_STEPS,
-    ),
+SEARCH = Search([{RATE: 0.016}], {RATE: (0.004, 0.008, 0.016, 0.032, 0.064)}, trials=3, steps=TRIAL_STEPS)
+"""Every arm tunes only its inner rate."""
+ARMS = (HUB, LIGHTHOUSE, STOCK, ALONE)
+STOCK_METHOD = {
+    METHOD: "diloco",
+    SYNC_EVERY: 60,
+    "semi_sync.fragments": 3,  # TorchTitan divides a model by layers, and this one into at most three
+    "semi_sync.overlap": 2,
+    "semi_sync.mix_alpha": 0.25,
 }
+LONE_METHOD = {METHOD: "diloco", SYNC_EVERY: 20, ADAPTIVE: True} | OUTER_STEP
 
 
 @dataclass(frozen=True)
@@ -103,69 +84,67 @@ class Campaign(Run):
 
     @property
     def planned_steps(self) -> int:
-        """The length of the schedule, in whole sync intervals."""
-        interval = self.settings.get(SYNC_EVERY, 1)
+        """The length of the schedule, in whole sync intervals of every arm."""
+        interval = STOCK_METHOD[SYNC_EVERY]
         return interval * round(self.settings[SHARE] * self.possible_steps() / interval)
 
     def island_settings(self, island: int) -> Settings:
         shared = {
+            RATE: self.settings[RATE],
             "training.steps": self.planned_steps,
             "training.local_batch_size": BATCH,
             "lr_scheduler.warmup_steps": math.ceil(WARM_UP * self.planned_steps),
             "semi_sync.num_islands": len(self.arm.slowdowns),
             "checkpoint.enable": True,
             "checkpoint.interval": SAVE_EVERY,
-            "checkpoint.keep_latest_k": 2,
             "lighthouse.heartbeat_timeout_s": HEARTBEAT_TIMEOUT_S,
             "hub.heartbeat_timeout_s": HEARTBEAT_TIMEOUT_S,
         }
         own = {HUB: self._hub, LIGHTHOUSE: self._lighthouse, STOCK: self._stock, ALONE: self._alone}[self.arm]
-        settings = shared | own(island) | {key: value for key, value in self.settings.items() if "." in key}
-        if self.settings.get(SCALED_RATE):
-            settings[RATE] *= math.sqrt(settings["training.local_batch_size"] / BATCH)
-        return settings
+        return self._from_init() | shared | own(island)
+
+    def _from_init(self) -> Settings:
+        """Our arms take the whole file, and the baselines its inner optimizer and schedule."""
+        written = written_by_init(LIGHTHOUSE_SITES if self.arm == LIGHTHOUSE else HUB_SITES)
+        if self.arm in (HUB, LIGHTHOUSE):
+            return written
+        return {
+            key: value for key, value in written.items() if key.startswith(("optimizer.", "lr_scheduler."))
+        }
 
     def pace_s(self, island: int) -> float:
         """Return the time of a step, which is in proportion to the batch."""
         batch = self.island_settings(island)["training.local_batch_size"]
         return PACE_S * self.arm.slowdowns[island] * batch / BATCH
 
-    def _budget(self) -> Settings:
-        return {"training.tokens": self.planned_steps * STEP_TOKENS, "data.assignment": "elastic"}
+    def _scaled(self) -> Settings:
+        return {
+            "training.tokens": self.planned_steps * STEP_TOKENS,
+            "validation.sequences": 2 * BATCH,  # two steps' worth, as with the model of `init`
+        }
 
     def _hub(self, island: int) -> Settings:
-        """Return the settings of `14b_decoupled`, with H = 60. The first job waits half an hour for the others."""
-        return (
-            DECOUPLED | self._budget() | {"island.found_after_s": HOUR_S / 2, "hub.save_interval_s": HOUR_S}
-        )
+        """The first job waits half an hour for the others."""
+        return self._scaled() | {"island.found_after_s": HOUR_S / 2, "hub.save_interval_s": HOUR_S}
 
     def _lighthouse(self, island: int) -> Settings:
-        """Return the settings of `llama3_8b`, with each site's H in proportion to its speed."""
-        slowdown = self.arm.slowdowns[island]
-        return self._budget() | {
-            METHOD: "diloco",
-            ADAPTIVE: True,
-            "semi_sync.fragments": 10,
-            "semi_sync.overlap": 6,
-            "semi_sync.apply": "rebase",
-            "semi_sync.codec.wire": "int4",
-            "island.own_sync_every": round(self.settings[SYNC_EVERY] / slowdown),
-            "checkpoint.interval": round(SAVE_EVERY / slowdown),
+        return self._scaled() | {
             "transport.kind": "gloo",
             "transport.exchange_timeout_s": 2 * HEARTBEAT_TIMEOUT_S,
-            "lighthouse.first_island": 0,
             "lighthouse.join_timeout_s": HEARTBEAT_TIMEOUT_S,
             "lighthouse.patience_s": 24 * HOUR_S,  # the calendar has no other job for a site that requeues
         }
 
     def _stock(self, island: int) -> Settings:
         """Give a slow site a smaller batch, so that none waits for another. A heal requires equal step counts."""
-        return {
-            "training.local_batch_size": round(BATCH / self.arm.slowdowns[island]),
+        batch = round(BATCH / self.arm.slowdowns[island])
+        return STOCK_METHOD | {
+            "training.local_batch_size": batch,
+            RATE: self.settings[RATE] * math.sqrt(batch / BATCH),
             "transport.kind": "gloo",
             "transport.exchange_timeout_s": 4 * HEARTBEAT_TIMEOUT_S,  # an all-reduce also waits for a heal
             "lighthouse.join_timeout_s": 60.0,  # TorchFT's default; a site that misses a quorum must heal
         }
 
     def _alone(self, island: int) -> Settings:
-        return {ADAPTIVE: True, "hub.save_interval_s": HOUR_S} if self.settings[METHOD] == "diloco" else {}
+        return LONE_METHOD | {"checkpoint.keep_latest_k": 2, "hub.save_interval_s": HOUR_S}

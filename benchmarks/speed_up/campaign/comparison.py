@@ -4,13 +4,9 @@ from collections.abc import Sequence
 
 from benchmarks.speed_up.arms import Arm
 from benchmarks.speed_up.campaign.arms import (
-    ALONE,
-    HUB,
-    LIGHTHOUSE,
-    SEARCHES,
+    SEARCH,
     SHARE,
     STEPS_PER_HOUR,
-    STOCK,
     Campaign,
 )
 from benchmarks.speed_up.campaign.calendar import WEEK_H
@@ -20,24 +16,26 @@ from benchmarks.speed_up.search import Point, climb
 
 RESULTS = PUBLISHED.with_name("speed_up_campaign.jsonl")
 TRIAL_SHARE = 0.85
-SHARES = {HUB: 0.89, LIGHTHOUSE: 0.82, STOCK: 0.91, ALONE: 0.94}
-"""The share of its calendar that each arm's trials could use, so that a schedule ends about when its week does."""
+
+
+def _trial(results: Results, arm: Arm, point: Point) -> Outcome:
+    return results.outcome(REAL, Campaign(arm, SEARCH.steps, TUNING_SEED, point | {SHARE: TRIAL_SHARE}))
 
 
 def search(results: Results, arm: Arm) -> tuple[Point, int]:
-    """Return the arm's best settings and the number of trials. Raises NotRun."""
-    options = SEARCHES[arm]
+    """Return the arm's best settings and the number of trials. Raises NotRun.
 
-    def loss(point: Point) -> float:
-        trial = Campaign(arm, options.steps, TUNING_SEED, point | {SHARE: TRIAL_SHARE})
-        return results.outcome(REAL, trial)["loss"]
-
-    return climb(options.starts, options.ladders, options.trials, loss)
+    The share is what the best trial could use of its calendar, so that a schedule ends about when its week does.
+    """
+    best, trials = climb(
+        SEARCH.starts, SEARCH.ladders, SEARCH.trials, lambda point: _trial(results, arm, point)["loss"]
+    )
+    return best | {SHARE: round(_trial(results, arm, best)["of_possible"], 2)}, trials
 
 
 def outcomes(results: Results, arm: Arm, seeds: Sequence[int] = SEEDS) -> list[Outcome]:
     """Return one for each seed's week. Raises NotRun."""
-    settings = search(results, arm)[0] | {SHARE: SHARES[arm]}
+    settings = search(results, arm)[0]
     return [
         results.outcome(REAL, Campaign(arm, round(WEEK_H * STEPS_PER_HOUR), seed, settings)) for seed in seeds
     ]

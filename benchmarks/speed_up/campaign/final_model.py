@@ -33,8 +33,7 @@ def our_model(islands: Sequence[Path], config: RunConfig) -> FinalModel:
     with reading(checkpoint):
         parts = BlankModel(config).global_parameters(checkpoint)
         model.load_state_dict({name: tensor for part in parts for name, tensor in part.items()})
-    tokens = tokens_of(checkpoint.outer["outer"]) if checkpoint.anchors else checkpoint.step * STEP_TOKENS
-    tokens /= config.semi_sync.fragments
+    tokens = tokens_of(checkpoint.outer["outer"]) / config.semi_sync.fragments
     return FinalModel(own_weights(model), round(tokens), tokens / STEP_TOKENS)
 
 

@@ -157,7 +157,7 @@ def _follow_calendar(run: Campaign, folder: Path) -> tuple[list[Site], float]:
                     site.advance(hour, sites)
                 if any(not site.process and site.state == "done" for site in sites):
                     return sites, hour
-                if command and not server.is_alive():
+                if not server.is_alive():
                     log = (folder / f"site-{count}.log").read_text(errors="replace")[-3000:]
                     raise UserError(f"{run.arm.name}: `{command[0]}` has exited:\n{log}")
                 if hour >= server_crash:

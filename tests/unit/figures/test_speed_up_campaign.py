@@ -7,10 +7,11 @@ import pytest
 from benchmarks.speed_up.campaign import comparison, report
 from benchmarks.speed_up.campaign.arms import (
     ALONE,
+    ARMS,
     HUB,
     LIGHTHOUSE,
     PACE_S,
-    SEARCHES,
+    SEARCH,
     SHARE,
     STEP_TOKENS,
     STEPS_PER_HOUR,
@@ -31,7 +32,7 @@ RELAY = Calendar(([(1, 6)], [(4, 8), (13, 19)], [(9, 19)]), crashes=(99, 99, 16)
 @pytest.fixture
 def relay(monkeypatch):
     monkeypatch.setattr(Calendar, "draw", lambda seed, hours: RELAY)
-    return lambda arm: Campaign(arm, 19 * STEPS_PER_HOUR, 0, SEARCHES[arm].starts[0] | {SHARE: 1.0})
+    return lambda arm: Campaign(arm, 19 * STEPS_PER_HOUR, 0, SEARCH.starts[0] | {SHARE: 1.0})
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -42,7 +43,7 @@ def test_each_week_has_times_with_any_number_of_sites_and_crashes_during_jobs(se
 
 
 def test_each_arm_plans_for_what_the_calendar_allows_it(relay):
-    hours = {arm: relay(arm).possible_steps() / STEPS_PER_HOUR for arm in SEARCHES}
+    hours = {arm: relay(arm).possible_steps() / STEPS_PER_HOUR for arm in ARMS}
     assert hours[HUB] == pytest.approx(5 + 10 / 3.17 + 10 / 5.17)
     assert hours[LIGHTHOUSE] == pytest.approx(5 + 10 / 3.17 + 6 / 5.17)
     assert hours[STOCK] == 17
@@ -72,11 +73,11 @@ def test_the_docs_hold_the_tables_of_the_published_results():
     tables = {
         "README.md": report.summary(published),
         "docs/measurements.md": report.by_week(published),
-        "benchmarks/speed_up/README.md": settings_table(SEARCHES, partial(comparison.search, published)),
+        "benchmarks/speed_up/README.md": settings_table(ARMS, partial(comparison.search, published)),
     }
     for page, table in tables.items():
         rows = list(table)
-        assert len(rows) == 2 + len(SEARCHES)
+        assert len(rows) == 2 + len(ARMS)
         assert "\n".join(rows) in (REPO / page).read_text()
 
 
