@@ -9,6 +9,8 @@ from benchmarks.speed_up import arms
 from benchmarks.speed_up.arms import (
     ADAPTIVE,
     BATCHES,
+    DECAY,
+    FADE,
     INNER_DEFAULTS,
     INNER_MOMENTUM,
     MOMENTUM,
@@ -64,6 +66,11 @@ BATCH_SEARCH = Search(trials=2, margin=0.005)
 
 The margin is about the range of the seeds' losses.
 """
+FLEET_SCHEDULE = {OUTER_RATE: 0.8, MOMENTUM: 0.5, FADE: 0.5, DECAY: 0.6}
+ALONE_SCHEDULE = {OUTER_RATE: 0.8, MOMENTUM: 0.7, FADE: 0.5, DECAY: 1.0}
+"""What `benchmarks.outer_momentum` found best for three islands and for one, at 200 rounds."""
+SCHEDULE_SEARCH = Search([{}, FLEET_SCHEDULE, ALONE_SCHEDULE], trials=3)
+"""Both sides compare their best settings so far with both of those, at full length."""
 
 SEARCHES = {
     arms.FLEET: Search([START], LADDERS, trials=12),
@@ -83,6 +90,9 @@ SEARCHES = {
         steps=8460,
         after=arms.SHORT_MUON_ALONE,
     ),
+    arms.TUNED_FLEET: replace(SCHEDULE_SEARCH, steps=STEPS, after=arms.MUON_FLEET),
+    arms.TUNED_ALONE: replace(SCHEDULE_SEARCH, steps=8460, after=arms.MUON_ALONE),
+    arms.TUNED_FAST_FLEET: Search(after=arms.TUNED_FLEET),
     arms.FAST_FLEET: Search(after=arms.MUON_FLEET),
     arms.LONG_INTERVAL_FLEET: Search(LONG_INTERVAL_STARTS, OUTER_LADDERS, trials=5, after=arms.MUON_FLEET),
     arms.FIXED_STEP_FLEET: Search(

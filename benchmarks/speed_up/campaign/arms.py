@@ -6,6 +6,8 @@ from functools import cached_property
 
 from benchmarks.speed_up.arms import (
     ADAPTIVE,
+    FADE,
+    MOMENTUM,
     RATE,
     RECIPE_SPEEDS,
     SMALL,
@@ -16,7 +18,7 @@ from benchmarks.speed_up.arms import (
 )
 from benchmarks.speed_up.campaign.calendar import Calendar
 from benchmarks.speed_up.campaign.init_file import HUB_SITES, LIGHTHOUSE_SITES, written_by_init
-from benchmarks.speed_up.search import OUTER_STEP, Search
+from benchmarks.speed_up.search import Search
 from harness.settings import Settings
 
 STEPS_PER_HOUR = 50
@@ -50,7 +52,8 @@ STOCK_METHOD = {
     "semi_sync.overlap": 2,
     "semi_sync.mix_alpha": 0.25,
 }
-LONE_METHOD = {METHOD: "diloco", SYNC_EVERY: 20, ADAPTIVE: True} | OUTER_STEP
+LONE_METHOD = {METHOD: "diloco", SYNC_EVERY: 20, ADAPTIVE: True, MOMENTUM: 0.7, FADE: 0.5}
+"""The outer step is the best of `benchmarks.outer_momentum` for one island and about as many rounds."""
 
 
 @dataclass(frozen=True)
