@@ -42,7 +42,7 @@ ALONE = Arm("alone", "alone", model=SMALL)
 
 TRIAL_STEPS = 106 * STEPS_PER_HOUR
 """In the calendar of the tuning seed, each site has had two jobs by then."""
-SEARCH = Search([{RATE: 0.016}], {RATE: (0.004, 0.008, 0.016, 0.032, 0.064)}, trials=3, steps=TRIAL_STEPS)
+SEARCH = Search([{RATE: rate} for rate in (0.016, 0.011, 0.008)], trials=3, steps=TRIAL_STEPS)
 """Every arm tunes only its inner rate."""
 ARMS = (HUB, LIGHTHOUSE, STOCK, ALONE)
 STOCK_METHOD = {
@@ -123,7 +123,9 @@ class Campaign(Run):
     def _scaled(self) -> Settings:
         return {
             "training.tokens": self.planned_steps * STEP_TOKENS,
-            "validation.sequences": 2 * BATCH,  # two steps' worth, as with the model of `init`
+            # Validation reads two steps' worth of text, after as many steps as in the file of `init`.
+            "validation.sequences": 2 * BATCH,
+            "validation.freq": self._from_init()["checkpoint.interval"],
         }
 
     def _hub(self, island: int) -> Settings:
