@@ -134,7 +134,7 @@ TABLE = (
     Defaults(
         "With the adaptive outer step",
         lambda c: c.semi_sync.outer.adaptive,
-        {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.3},
+        {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.5, "semi_sync.outer.fade_ratio": 0.5},
     ),
     Defaults(
         "`diloco` and `local_sgd`",

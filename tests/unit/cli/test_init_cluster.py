@@ -60,14 +60,14 @@ def test_no_pair_of_sites_gets_a_warning(first, second, model, command):
     assert plan["merged_share"] >= 0.95 and plan["recommendation"]["flags"] == []
 
 
-def test_a_large_run_on_two_sites_has_at_most_25_keys(command):
+def test_a_large_run_on_two_sites_has_at_most_26_keys(command):
     command(f"init --sites snellius leonardo {WAN} --model llama3:8B")
     paths = {
         tuple(part for part in path if isinstance(part, str))
         for path in key_lines(Path("run.toml").read_text())
     }
     tables = {path[:end] for path in paths for end in range(len(path))}
-    assert 20 < len(paths - tables) <= 25
+    assert 20 < len(paths - tables) <= 26
 
 
 def test_the_small_recipe_is_what_init_writes_for_its_sites(command):

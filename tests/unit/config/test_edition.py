@@ -68,7 +68,10 @@ def test_the_model_the_inner_optimizer_and_the_schedule_are_the_users():
     "flags, key, value",
     [
         ("--semi_sync.outer.adaptive false", "semi_sync.outer.momentum", 0.9),
-        ("--semi_sync.outer.momentum 0.5", "semi_sync.outer.momentum", 0.5),
+        ("--semi_sync.outer.adaptive false", "semi_sync.outer.fade_ratio", 0.2),
+        ("--semi_sync.outer.adaptive true", "semi_sync.outer.momentum", 0.5),
+        ("--semi_sync.outer.momentum 0.3", "semi_sync.outer.momentum", 0.3),
+        ("--semi_sync.outer.fade_ratio 0.2", "semi_sync.outer.fade_ratio", 0.2),
         ("--semi_sync.apply overwrite", "semi_sync.keep_pace", False),
         ("--semi_sync.found wait_all", "lighthouse.first_island", None),
         ("--transport.streams none", "transport.streams", None),

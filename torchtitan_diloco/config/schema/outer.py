@@ -20,7 +20,8 @@ class OuterConfig:
     nesterov: bool = True
     """Use Nesterov momentum ("sgd" only)."""
     adaptive: bool = False
-    """Fit the step to each slot's contributors. `lr` and `momentum` are then a lone island's, by default 0.8 and 0.3."""
+    """Fit the step to each slot's contributors. `lr` and `momentum` are then a lone island's, by default 0.8 and 0.3
+    without an edition."""
     fade_ratio: float = FADE
     """With `adaptive`, the last share of the run, over which the momentum falls to zero."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"

@@ -40,6 +40,8 @@ PARAMETERS_PER_FRAGMENT = 4e7
 SPOOL_INTERVAL_S = 120
 """The shortest sync interval with a spool. It outlasts the mirror's passes, so that the site's deltas keep their weight."""
 WARMUP_SHARE = 0.02
+DECAY_SHARE = 0.6
+"""With several islands, this gave a small model a lower loss than 0.2 or 1 (docs/measurements.md)."""
 SAVE_PERIOD_S = 1800
 FEWEST_SAVES = 5
 SHORT_RUN_S = 7200
@@ -139,6 +141,9 @@ def _choose_schedule(draft: Draft, scenario: Scenario) -> None:
         )
     draft.put("training.steps", steps, "the length of the learning-rate schedule, as `plan` predicts it")
     draft.put("lr_scheduler.warmup_steps", math.ceil(_rounded(WARMUP_SHARE * steps)))
+    draft.put(
+        "lr_scheduler.decay_ratio", DECAY_SHARE, "the rate falls to zero over this last share of the run"
+    )
     step_s = min(island.pace.step_s for island in scenario.islands)
     syncs = math.ceil(min(SAVE_PERIOD_S / step_s, steps / FEWEST_SAVES) / every)
     interval = max(syncs * every, ample_interval(scenario))
