@@ -62,8 +62,8 @@ def _require_values(config: RunConfig, earlier: Mapping[str, Any]) -> None:
     if lines:
         raise UserError(
             f"{edition.KEY}: the run {config.job.name} began with other defaults; remove {edition.KEY}, choose another "
-            f"job.name for a new run, or keep these values by writing them in the file (a.b.c goes under [a] as b.c):"
-            + "".join(lines)
+            "job.name for a new run, or keep these values by writing them in the file (a.b.c goes under [a.b] if the "
+            "file has that table, and otherwise under [a] as b.c):" + "".join(lines)
         )
 
 

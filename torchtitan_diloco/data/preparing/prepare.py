@@ -264,13 +264,14 @@ def ensure_prepared(
         check_same_source(manifest, path, prepare_from)
         # The defaults accept any corpus, because `data prepare` may have made it with other options.
         differs = {
-            "text_key": text_key not in ("text", manifest.text_key),
-            "format": input_format not in ("auto", manifest.input_format),
-            "bos": _omits_bos(bos, tokenizer_dir) and manifest.tokenizer.bos_id is not None,
+            ("text_key", "text"): text_key not in ("text", manifest.text_key),
+            ("format", "auto"): input_format not in ("auto", manifest.input_format),
+            ("bos", "always"): _omits_bos(bos, tokenizer_dir) and manifest.tokenizer.bos_id is not None,
         }
-        for key in filter(differs.get, differs):
+        for key, default in filter(differs.get, differs):
             raise UserError(
-                f"data.sources.{key}: the corpus {path} was prepared with another value; remove the key, or give another path"
+                f"data.sources.{key}: the corpus {path} was prepared with another value; "
+                f'set {key} = "{default}" to use that corpus, or give another path'
             )
     return manifest
 
