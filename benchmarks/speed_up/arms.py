@@ -138,7 +138,7 @@ TUNED_FAST_FLEET = Arm("three speeds", "ours", THREE_SPEEDS)
 FAST_FLEET = Arm("three speeds, Muon", "ours", THREE_SPEEDS)
 LONG_INTERVAL_FLEET = replace(FLEET, name="the recipe's speeds, Muon, H = 60")
 FIXED_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fixed outer step")
-RECIPE_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, the recipe's outer step")
+DEFAULT_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, the default outer step")
 FREE_LINK_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fp32 and an unlimited link", link=FREE_LINK)
 
 

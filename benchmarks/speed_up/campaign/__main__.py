@@ -3,7 +3,7 @@
     python -m benchmarks.speed_up.campaign    # print the published results
     sudo TMPDIR=/dev/shm .venv/bin/python -m benchmarks.speed_up.campaign train --results FILE
 
-Run the command again to resume. Each arm takes about 90 minutes on half a core, and Debian's dict-gcide has the text.
+Run the command again to resume. Each arm takes about an hour on half a core, and Debian's dict-gcide has the text.
 benchmarks/speed_up/README.md has the method.
 """
 

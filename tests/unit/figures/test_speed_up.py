@@ -10,7 +10,7 @@ from benchmarks.speed_up import arms, report
 from benchmarks.speed_up.arms import ALONE, FLEET, RATE, STEPS, Run
 from benchmarks.speed_up.comparison import SEEDS, TUNING_SEED, Comparison
 from benchmarks.speed_up.results import PUBLISHED, VIRTUAL, Results
-from benchmarks.speed_up.search import SEARCHES, START
+from benchmarks.speed_up.search import FLEET_SCHEDULE, SEARCHES, START
 from harness.releases import REPO
 from harness.settings import recipe_tables
 from torchtitan_diloco.config.load import load_config
@@ -69,8 +69,8 @@ def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
     path = tmp_path / "runs.jsonl"
     trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [arms.MUON_FLEET]))
     assert trained[-1].endswith("| 1.90 (1.90 to 1.90) | 2.50 | 1.50% |")
-    # The modelled search keeps the recipe's outer step, so that row has the same runs as the trained one.
-    cases = [case for case in report.CASES if case != arms.RECIPE_STEP_FLEET]
+    # The modelled search keeps the default outer step, so that row has the same runs as the trained one.
+    cases = [case for case in report.CASES if case != arms.DEFAULT_STEP_FLEET]
     assert list(report.table(Comparison(Results(path, {})), cases)) == trained
 
 
@@ -83,12 +83,13 @@ def test_only_settings_that_equal_the_files_share_a_stored_run(tmp_path):
     assert [run.island_settings(0)["training.steps"] for run in engine.runs] == [STEPS, STEPS // 2]
 
 
-def test_the_fleet_has_the_method_of_the_recipe():
+def test_the_recipe_has_the_fleets_method_and_the_small_models_schedule():
     recipe = dict(flatten(recipe_tables(arms.RECIPE)["semi_sync"], "semi_sync."))
-    fleet = arms.DECOUPLED | Comparison(Results(PUBLISHED, {})).search(arms.RECIPE_STEP_FLEET)[0]
-    assert recipe.keys() <= arms.DECOUPLED.keys()
+    fleet = arms.DECOUPLED | Comparison(Results(PUBLISHED, {})).search(arms.MUON_FLEET)[0] | FLEET_SCHEDULE
+    compared = {*arms.DECOUPLED, *FLEET_SCHEDULE}
+    assert recipe.keys() <= compared
     config = load_config(arms.RECIPE).config
-    assert {key for key in arms.DECOUPLED if get(config, key) != fleet[key]} == set()
+    assert {key for key in compared if get(config, key) != fleet[key]} == set()
 
 
 def test_muon_in_float32_differs_from_pytorchs_only_by_rounding():
