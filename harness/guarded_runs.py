@@ -357,7 +357,8 @@ def times(factor: float, since: float = 0.0) -> Island:
     return Island(rate=lambda progress, job: factor if progress > since else 1.0)
 
 
-_ADAPTIVE = {"outer.adaptive": True, "outer.lr": 0.8, "outer.momentum": 0.3}
+ADAPTIVE = {"outer.adaptive": True, "outer.lr": 0.8, "outer.momentum": 0.5, "outer.fade_ratio": 0.5}
+"""The outer step of edition 2."""
 
 METHODS: dict[str, dict[str, Any]] = {
     "diloco": {},
@@ -365,8 +366,8 @@ METHODS: dict[str, dict[str, Any]] = {
     "local_sgd": {"method": "local_sgd", "outer.momentum": 0.9},
     "decoupled": {"method": "decoupled", "fragments": 2},
     "decoupled, no grace": {"method": "decoupled", "fragments": 4, "sync_every": 12, "decoupled.grace": 0.0},
-    "diloco, adaptive": _ADAPTIVE,
-    "decoupled, adaptive": {"method": "decoupled", "fragments": 2, **_ADAPTIVE},
+    "diloco, adaptive": ADAPTIVE,
+    "decoupled, adaptive": {"method": "decoupled", "fragments": 2, **ADAPTIVE},
     "gossip": {"method": "gossip"},
     "gossip, Mix1 only": {"method": "gossip", "gossip.mix2": "none"},
 }
@@ -425,9 +426,9 @@ HEALTHY_WITH_HUB: dict[str, Case] = {
     "a slow island in warm-up": Case((_USUAL, Island(step_s=4.0), Island(step_s=4.0)), warmup=0.5),
     "codec topk with error feedback": Case(settings={"codec.wire": "topk", "codec.error_feedback": True}),
     "mix_alpha": Case(settings={"mix_alpha": 0.5}),
-    "the adaptive outer step": Case(settings=_ADAPTIVE),
-    "the adaptive outer step with a small joiner": Case((_USUAL, Island(batch=2, starts=85.0)), _ADAPTIVE),
-    "the adaptive outer step with a harder mixture": Case((_HARDER,) * 2, _ADAPTIVE),
+    "the adaptive outer step": Case(settings=ADAPTIVE),
+    "the adaptive outer step with a small joiner": Case((_USUAL, Island(batch=2, starts=85.0)), ADAPTIVE),
+    "the adaptive outer step with a harder mixture": Case((_HARDER,) * 2, ADAPTIVE),
 }
 """Further ones for the methods with a shared anchor."""
 
