@@ -11,11 +11,13 @@ import argparse
 from collections.abc import Sequence
 
 from benchmarks.speed_up import report
-from benchmarks.speed_up.arms import LARGE
+from benchmarks.speed_up.arms import LARGE, TUNED_ALONE
 from benchmarks.speed_up.command import make_parser, run_command
 from benchmarks.speed_up.comparison import Comparison, virtual_results
 from benchmarks.speed_up.results import PUBLISHED, Results
 from benchmarks.speed_up.search import SEARCHES
+
+CASES = [*report.CASES, *report.TUNED_CASES]
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
@@ -24,21 +26,22 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         "--cases",
         type=int,
         nargs="+",
-        choices=range(len(report.CASES)),
-        help="only these rows of the first table, and no runs for the second: "
-        + "; ".join(f"{row} = {case.name}" for row, case in enumerate(report.CASES)),
+        choices=range(len(CASES)),
+        help="only these speed-ups, and no runs for the table of optimizers: "
+        + "; ".join(f"{row} = {case.name}" for row, case in enumerate(CASES)),
     )
     return parser.parse_args(argv)
 
 
 def main(argv: Sequence[str]) -> None:
     options = parse(argv)
-    cases = [report.CASES[row] for row in options.cases] if options.cases else report.CASES
+    cases = [CASES[row] for row in options.cases] if options.cases else CASES
     training = Comparison(virtual_results(options.results, LARGE, trains=bool(options.train)))
     stored = Comparison(Results(options.results, {}))
-    speed_ups = report.table(training, cases)
+    speed_ups = report.table(training, [case for case in cases if case in report.CASES])
+    tuned = report.table(training, [case for case in cases if case in report.TUNED_CASES], TUNED_ALONE)
     optimizers = report.optimizer_table(stored if options.cases else training)
-    print(report.printed(speed_ups, optimizers, report.settings_table(SEARCHES, stored.search)))
+    print(report.printed(speed_ups, tuned, optimizers, report.settings_table(SEARCHES, stored.search)))
 
 
 if __name__ == "__main__":

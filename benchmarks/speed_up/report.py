@@ -20,6 +20,8 @@ CASES = [
     arms.FREE_LINK_FLEET,
 ]
 """The fleets whose speed-up over `arms.MUON_ALONE` is measured."""
+TUNED_CASES = [arms.TUNED_FLEET, arms.TUNED_FAST_FLEET]
+"""The fleets with a tuned momentum, fade and inner decay. Their baseline is `arms.TUNED_ALONE`."""
 OPTIMIZERS = {"AdamW": (arms.ADAMW_ALONE, arms.ADAMW_FLEET), "Muon": (arms.MUON_ALONE, arms.MUON_FLEET)}
 
 
@@ -50,7 +52,7 @@ def deltas_per_slot(outcomes: Iterable[Outcome]) -> float:
     return sum(int(deltas) * count for deltas, count in slots.items()) / slots.total()
 
 
-def table(comparison: Comparison, cases: Sequence[Arm]) -> Iterator[str]:
+def table(comparison: Comparison, cases: Sequence[Arm], baseline: Arm = arms.MUON_ALONE) -> Iterator[str]:
     """Yield a row for each case whose runs exist or can be trained."""
     yield from header("Islands", "Compute", "Held-out loss", "Speed-up", "Deltas per slot", "Lost tokens")
     for fleet in cases:
@@ -61,7 +63,7 @@ def table(comparison: Comparison, cases: Sequence[Arm]) -> Iterator[str]:
                 fleet.name,
                 f"{fleet.compute:.2f}",
                 f"{comparison.end_point(fleet, STEPS).loss:.3f}",
-                comparison.ratio(fleet, STEPS, arms.MUON_ALONE),
+                comparison.ratio(fleet, STEPS, baseline),
                 f"{deltas_per_slot(outcomes):.2f}",
                 f"{lost / sum(outcome['trained'] for outcome in outcomes):.2%}",
             )
