@@ -52,8 +52,8 @@ STOCK_METHOD = {
     "semi_sync.overlap": 2,
     "semi_sync.mix_alpha": 0.25,
 }
-LONE_METHOD = {METHOD: "diloco", SYNC_EVERY: 20, ADAPTIVE: True, MOMENTUM: 0.7, FADE: 0.5}
-"""The outer step is the best of `benchmarks.outer_momentum` for one island and about as many rounds."""
+LONE_METHOD = {METHOD: "diloco", SYNC_EVERY: 20, ADAPTIVE: True, MOMENTUM: 0.5, FADE: 0.5}
+"""The outer step is the edition's, as in our arms."""
 
 
 @dataclass(frozen=True)

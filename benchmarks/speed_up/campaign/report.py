@@ -72,7 +72,7 @@ def plot(results: Results, path: Path) -> None:
         losses.plot(days, [loss for _, loss in points], "-o", markevery=[-1], label=title)
     best = min(week["loss"] for week in weeks.values())
     losses.set(ylabel="Held-out loss", ylim=(best - 0.05, best + 0.95))
-    losses.legend(frameon=False, loc="upper right", ncols=2)
+    losses.legend(frameon=False, loc="lower left")
     losses.grid(alpha=0.3)
     calendar = Calendar.draw(SEEDS[0])
     for site, own in enumerate(calendar.jobs):
