@@ -3,7 +3,7 @@
     python -m benchmarks.guard_effect faults      # held-out loss with a fault on one to three islands: about 4 minutes
     python -m benchmarks.guard_effect smallest    # the smallest faults that are detected: about 2 minutes
     python -m benchmarks.guard_effect healthy     # false alarms, changed digests, and distance to the limits: 8 minutes
-    python -m benchmarks.guard_effect recovery    # how long one bad update keeps a site of the recipe out: 8 seconds per run
+    python -m benchmarks.guard_effect recovery    # how long one bad update keeps a site of the recipe out: up to 40 s per run
     python -m benchmarks.guard_effect recipe      # synthetic losses at the recipe's H and speeds: about a minute
     python -m benchmarks.guard_effect cost        # the guard's share of a slot at 50M parameters: about 3 minutes, 8 GB
 
