@@ -68,7 +68,7 @@ The margin is about the range of the seeds' losses.
 """
 FLEET_SCHEDULE = {OUTER_RATE: 0.8, MOMENTUM: 0.5, FADE: 0.5, DECAY: 0.6}
 ALONE_SCHEDULE = {OUTER_RATE: 0.8, MOMENTUM: 0.7, FADE: 0.5, DECAY: 1.0}
-"""What `benchmarks.outer_momentum` found best for three islands and for one, at 200 rounds."""
+"""What `benchmarks.outer_momentum` found best for three islands and for one, at 200 and 800 rounds."""
 SCHEDULE_SEARCH = Search([{}, FLEET_SCHEDULE, ALONE_SCHEDULE], trials=3)
 """Both sides compare their best settings so far with both of those, at full length."""
 
