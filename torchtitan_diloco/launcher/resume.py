@@ -141,5 +141,6 @@ def _require_agreement(before: RunConfig, now: RunConfig, holds: str, but: Colle
         changes = "; ".join(f"{key} was {shown(old.get(key))}, is {shown(new.get(key))}" for key in differing)
         raise UserError(
             f"{holds} with other settings ({changes}); set them back, "
-            "give --fresh to move it aside, or another --job.name"
+            "give --fresh to move it aside, or another --job.name. To continue its model with the new settings, "
+            "make a branch (docs/guides/long-runs.md#anneal-in-a-branch)"
         )

@@ -23,7 +23,7 @@ class OuterConfig:
     """Fit the step to each slot's contributors. `lr` and `momentum` are then a lone island's, by default 0.8 and 0.3
     without an edition."""
     fade_ratio: float = FADE
-    """With `adaptive`, the last share of the run, over which the momentum falls to zero."""
+    """With `adaptive`, the last share of the run, over which the momentum falls to zero. Edition 2 has 0.5."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """How the outer learning rate falls over the run, from `lr` at its first slot to min_lr_factor times `lr` at its last."""
     min_lr_factor: float = 0.1

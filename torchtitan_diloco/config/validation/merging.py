@@ -120,7 +120,7 @@ def merging_notes(config: RunConfig) -> Iterator[Finding]:
     for name, (used, needed) in needs.items():
         key = f"semi_sync.{name}"
         if not used and get(config, key) != get(defaults, key):
-            yield Finding(f"{key}: has no effect without {needed}", "remove it")
+            yield Finding(f"{key}: has no effect without {needed}", "use that too, or remove this key")
     if sync.outer.name == "adamw" and sync.outer.lr > 0.1 and sync.outer.eps < 0.01:
         yield (
             Finding(
