@@ -59,6 +59,11 @@ def test_a_site_trains_as_many_tokens_per_second_with_torchft_and_holds_up_nobod
     assert 0.96 * PACE_S < relay(STOCK).pace_s(site) <= PACE_S
 
 
+def test_the_lone_site_has_the_outer_step_of_the_file_that_init_writes(relay):
+    alone, hub = (arm.model.config(relay(arm).island_settings(0)) for arm in (ALONE, HUB))
+    assert alone.semi_sync.outer == hub.semi_sync.outer
+
+
 @pytest.mark.titan03
 def test_commits_after_the_checkpoint_of_a_restart_do_not_count():
     from benchmarks.speed_up.campaign.final_model import surviving
