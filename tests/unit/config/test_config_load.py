@@ -329,6 +329,13 @@ def test_each_setting_that_has_no_effect_without_an_exchange_is_named(tmp_path: 
     assert not [note for note in load(tmp_path, text).notes if "which exchanges nothing" in note]
 
 
+@pytest.mark.parametrize("edition", [1, 2])
+def test_a_run_without_an_exchange_is_not_told_to_remove_keys_that_its_file_lacks(tmp_path, edition):
+    text = f'job.edition = {edition}\n[semi_sync]\nmethod = "none"\nouter.adaptive = true'
+    (note,) = [note for note in load(tmp_path, text).notes if "semi_sync.outer" in note]
+    assert "[semi_sync.outer] is not used" in note
+
+
 def test_an_error_keeps_its_problems_in_another_process():
     copy = pickle.loads(pickle.dumps(ConfigError(["first", "second"])))  # noqa: S301
     assert (copy.problems, str(copy)) == (["first", "second"], "first\nsecond")

@@ -104,8 +104,9 @@ def merging_notes(config: RunConfig) -> Iterator[Finding]:
     sync, rules, defaults = config.semi_sync, _rules(config), RunConfig()
     if sync.traits.standalone:
         return
+    remedy = "use that too, or remove this key"
     for key, readers in _unread_keys(config):
-        yield Finding(f"semi_sync.outer.{key}: has no effect without {OUTER} = {readers}", "remove it")
+        yield Finding(f"semi_sync.outer.{key}: has no effect without {OUTER} = {readers}", remedy)
     needs = {
         "outer.fade_ratio": (sync.outer.adaptive, f"{ADAPTIVE} = true"),
         "merge.ties_density": ("ties" in rules, 'the merge rule "ties"'),
@@ -120,7 +121,7 @@ def merging_notes(config: RunConfig) -> Iterator[Finding]:
     for name, (used, needed) in needs.items():
         key = f"semi_sync.{name}"
         if not used and get(config, key) != get(defaults, key):
-            yield Finding(f"{key}: has no effect without {needed}", "use that too, or remove this key")
+            yield Finding(f"{key}: has no effect without {needed}", remedy)
     if sync.outer.name == "adamw" and sync.outer.lr > 0.1 and sync.outer.eps < 0.01:
         yield (
             Finding(

@@ -17,9 +17,15 @@ from torchtitan_diloco.errors import Finding
 
 _MODEL_OF_BASE = ("model.name", "model.flavor", "parallelism.expert_parallel_comm_backend")
 
-_WITHOUT_EXCHANGE = ("semi_sync.guard.skip_bad_steps", "semi_sync.method", "semi_sync.num_islands")
+_WITHOUT_EXCHANGE = (
+    "semi_sync.guard.skip_bad_steps",
+    "semi_sync.method",
+    "semi_sync.num_islands",
+    "semi_sync.outer.",  # one warning covers this table, because `adaptive` sets keys that are not in the file
+)
 
 _OUTER_IS_NOT_USED = {
+    "none": "the islands exchange nothing",
     "sync": "there is no outer optimizer",
     "local_sgd": "the islands' parameters are replaced by their mean",
 }
@@ -237,7 +243,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
             )
             for key, origin in origins.items()
             if key.startswith("semi_sync.")
-            and key not in _WITHOUT_EXCHANGE
+            and not key.startswith(_WITHOUT_EXCHANGE)
             and not origin.startswith(DEFAULT)
         ]
     fixed_shards = c.semi_sync.fragments > 1 or c.semi_sync.overlap or c.semi_sync.traits.hub_clock
