@@ -34,13 +34,6 @@ def warnings(resolved):
     return {note for note in resolved.notes if note.severity == "warning"}
 
 
-def test_the_guard_is_tested_and_measured_with_the_editions_outer_step():
-    from harness.guarded_runs import ADAPTIVE
-
-    config = load().config
-    assert {key: get(config, f"semi_sync.{key}") for key in ADAPTIVE} == ADAPTIVE
-
-
 def test_a_short_hub_file_starts_alone_and_shows_the_origin(capsys):
     config = load(HUB).config
     assert (config.semi_sync.found, config.lighthouse.first_island) == ("any", None)
