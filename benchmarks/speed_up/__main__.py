@@ -27,7 +27,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         type=int,
         nargs="+",
         choices=range(len(CASES)),
-        help="only these speed-ups, and no runs for the table of optimizers: "
+        help="only these speed-ups, and no runs for the tables of optimizers and schedules: "
         + "; ".join(f"{row} = {case.name}" for row, case in enumerate(CASES)),
     )
     return parser.parse_args(argv)
@@ -41,7 +41,9 @@ def main(argv: Sequence[str]) -> None:
     speed_ups = report.table(training, [case for case in cases if case in report.CASES])
     tuned = report.table(training, [case for case in cases if case in report.TUNED_CASES], TUNED_ALONE)
     optimizers = report.optimizer_table(stored if options.cases else training)
-    print(report.printed(speed_ups, tuned, optimizers, report.settings_table(SEARCHES, stored.search)))
+    schedules = report.schedule_table(stored if options.cases else training)
+    settings = report.settings_table(SEARCHES, stored.search)
+    print(report.printed(speed_ups, tuned, optimizers, schedules, settings))
 
 
 if __name__ == "__main__":

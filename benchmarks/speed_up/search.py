@@ -42,6 +42,8 @@ class Search:
 
 
 ALONE_STEPS = 4260
+FULL_ALONE_STEPS = 8460
+"""The lone island's lengths in a short trial and in one of full length."""
 OUTER_STEP = {OUTER_RATE: 0.8, MOMENTUM: 0.3}
 START = {RATE: 0.004, SYNC_EVERY: 20} | OUTER_STEP
 OUTER_LADDERS = {MOMENTUM: (0.0, 0.3, 0.5, 0.7, 0.8, 0.9), OUTER_RATE: (0.4, 0.6, 0.8, 1.0, 1.3, 1.7)}
@@ -87,11 +89,11 @@ SEARCHES = {
     arms.MUON_ALONE: replace(
         BATCH_SEARCH,
         ladders={BATCHES: SECOND_ALONE_LADDERS[BATCHES]},
-        steps=8460,
+        steps=FULL_ALONE_STEPS,
         after=arms.SHORT_MUON_ALONE,
     ),
     arms.TUNED_FLEET: replace(SCHEDULE_SEARCH, steps=STEPS, after=arms.MUON_FLEET),
-    arms.TUNED_ALONE: replace(SCHEDULE_SEARCH, steps=8460, after=arms.MUON_ALONE),
+    arms.TUNED_ALONE: replace(SCHEDULE_SEARCH, steps=FULL_ALONE_STEPS, after=arms.MUON_ALONE),
     arms.TUNED_FAST_FLEET: Search(after=arms.TUNED_FLEET),
     arms.FAST_FLEET: Search(after=arms.MUON_FLEET),
     arms.LONG_INTERVAL_FLEET: Search(LONG_INTERVAL_STARTS, OUTER_LADDERS, trials=5, after=arms.MUON_FLEET),
