@@ -6,7 +6,7 @@ from typing import Any
 
 from torchtitan_diloco.data.reading.lease_walk import Spans
 from torchtitan_diloco.outer.data_assignment import Holds
-from torchtitan_diloco.outer.leases import Lease, LeaseName, Leases, Pool, Request, parse_name
+from torchtitan_diloco.outer.leases import FULL, Lease, LeaseName, Leases, Pool, Request, parse_name
 from torchtitan_diloco.outer.places import END, Block, Layout, Region, parse_mask, periodic, shards_of
 from torchtitan_diloco.outer.state import OuterState
 
@@ -173,7 +173,8 @@ class LeaseHolder:
         """Yield free samples beyond those that the next term's grants will take. The last block is endless."""
         wanted = pool.wanted()
         lane = self._lane(pool.layout, held, sorted(wanted))
-        next_grants = free.first(pool.layout, held, sum(wanted.values()))
+        # One slot may grant every island its full stock, as it does when the initial members' claims end.
+        next_grants = free.first(pool.layout, held, int(FULL * sum(wanted.values())))
         begin = max((block.end for block in next_grants), default=0)
         for taken in free.missing(Block(lane, begin)):
             block = Block(lane, begin, taken.begin)
