@@ -1,6 +1,7 @@
 """Decoupled islands in threads, over a real hub."""
 
 import copy
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -22,6 +23,7 @@ from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, Opti
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.hub_client.slots import POLL_S
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.workers.process import PoolConfig
@@ -310,6 +312,7 @@ def test_a_stopped_island_is_merged_once_although_the_hub_restarts(
     config, mirror = config_of(2, {"max_staleness": 500}), Mirror(tmp_path / "near", tmp_path / "far", 0.1)
     options = {"http": {}, "workers": {"crewed": PoolConfig(1)}, "spool": {"spools": [mirror.hub]}}[way]
     saved = []
+    earlier_threads = set(threading.enumerate())
     with mirror:
         with serving(tmp_path / "hub", **options) as hub:
             place = mirror.island if way == "spool" else hub.url
@@ -330,5 +333,9 @@ def test_a_stopped_island_is_merged_once_although_the_hub_restarts(
                 merges = stays.merges_with(1)
                 train([stays, resumed], lambda: stays.merges_with(1) > merges)
                 finish([stays, resumed])
+    for thread in set(threading.enumerate()) - earlier_threads:
+        if thread.name == "hub-slot":
+            thread.join(2 * POLL_S)
+            assert not thread.is_alive(), "a closed island still polls for its slot"
     trained = 10 * stays.toy.trained + 20 * (stops.toy.trained + resumed.toy.trained)
     assert [state.tokens for state in stays.method.outer.states] == [trained] * 2

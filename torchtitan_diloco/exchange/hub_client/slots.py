@@ -206,6 +206,7 @@ class SlotExchange:
         while True:
             if not isinstance(reply, Unknown | Pending):
                 return self._outcome(offer, reply)
+            self._connection.raise_if_closed()  # a spool would keep answering that the slot is pending
             # Read before the request, so that a rejoin during it puts the reply in doubt.
             offer.rejoins = self._session.rejoins
             if offer.withdrawn:
@@ -218,7 +219,6 @@ class SlotExchange:
                 if self._is_forgotten(offer):
                     return Outcome(slot, "withdrawn")
                 if self._would_overtake(offer):
-                    self._connection.raise_if_closed()
                     self._connection.pause(RETRY_S)
                     continue
                 reply = self._ask("POST", f"/slots/{slot}/header", offer.header.to_json())
