@@ -203,11 +203,11 @@ class SpoolReader:
             logger.warning("%s: %s", note.name, error)
 
     def _deleted(self, sender: Sender, until: int) -> set[int]:
-        """Requests before ``until`` whose answers are no longer here, though the island has not read them."""
+        """Requests before ``until`` whose answers are no longer complete, though the island has not read them."""
         mine = lambda n: n.member == sender.member
         answered = map(Name.parse, self._inbox.listed - sender.pending.keys() - sender.done)
         asked = {n.sequence for n in answered if n and mine(n) and n.suffix == "json" and n.kind != NOTE}
-        return {n for n in asked if n < until} - {n.sequence for n in self._outbox.names(mine)} - sender.read
+        return {n for n in asked if n < until} - self._outbox.complete(sender.member) - sender.read
 
     async def _handle(self, sender: Sender, message: Message) -> bool:
         """Handle a request and return whether it is finished."""

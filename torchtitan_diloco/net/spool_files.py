@@ -172,6 +172,25 @@ class Outbox:
         found = [Name.parse(name) for name in listed(self._folder)]
         return [name for name in found if name is not None and chosen(name)]
 
+    def complete(self, member: Member) -> set[int]:
+        """Return the sequence numbers of a member's messages that still have their manifest and all of their parts.
+
+        A site's purge deletes single files, and the receiver would wait forever for the rest of such a message.
+        """
+        names = {str(name): name for name in self.names(lambda name: name.member == member)}
+        numbers = set()
+        for file, name in names.items():
+            if name.suffix != "json":
+                continue
+            try:
+                content = json.loads(read_file(self._folder / file, MANIFEST_LIMIT))
+                manifest: _Manifest = convert(content, _Manifest)
+            except (FileNotFoundError, Damaged, ValueError, RecursionError):  # such a message is lost too
+                continue
+            if all(part.file in names for part in manifest.parts.values()):
+                numbers.add(name.sequence)
+        return numbers
+
     def remove(self, chosen: Callable[[Name], bool]) -> None:
         """Delete messages, manifests first, so that a partly deleted message never looks complete."""
         for name in sorted(self.names(chosen), key=lambda n: n.suffix != "json"):

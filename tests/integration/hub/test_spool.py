@@ -199,6 +199,30 @@ def test_files_that_are_deleted_before_they_were_read_come_again(tmp_path, over_
     assert Purging.purged == {"up": 3, "down": 3}
 
 
+@pytest.mark.parametrize("way", ["up", "down"])
+@pytest.mark.parametrize("suffix", ["json", "bin"])
+def test_a_message_comes_again_if_only_one_of_its_files_is_deleted(tmp_path, way, suffix):
+    purged = []
+
+    class Purging(Mirror):
+        def copy(self, source: Path, target: Path) -> None:
+            by_suffix = {path.suffix: path for path in source.rglob("slot-0.*")}
+            if source.name == way and by_suffix and not purged:
+                if ".json" not in by_suffix:  # the message is still being written
+                    return
+                by_suffix[f".{suffix}"].unlink()
+                purged.append(suffix)
+            super().copy(source, target)
+
+    run = Run(tmp_path)
+    run.mirror = Purging(tmp_path / "hub", tmp_path / "site", 0.2)
+    with run:
+        together([whole(island, 2) for island in run.islands])
+        assert [outcome.participants for outcome in run.islands[0].outcomes] == 2 * [(0, 1, 2)]
+        assert len(lineages(run.islands)) == 1
+    assert purged
+
+
 def test_restarted_island_replaces_its_predecessor_at_once(tmp_path):
     with Run(tmp_path) as run:
 

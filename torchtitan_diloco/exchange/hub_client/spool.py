@@ -337,7 +337,7 @@ class SpoolLink:
         self._watch_transfers(max(self._noted_at, time.monotonic() - 2 * self._notes_s))
         self._reload_key()  # the hub drops a heartbeat with an old key without an answer
         self._read &= self._inbox.listed
-        here = {n.sequence for n in self._outbox.names(lambda n: n.member == self._member)}
+        here = self._outbox.complete(self._member)
         for request in self._requests.values():  # a site deletes old files
             request.lost |= request.sent and request.answer is None and request.sequence not in here
         sequence = self._next()
