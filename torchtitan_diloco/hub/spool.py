@@ -188,7 +188,8 @@ class SpoolReader:
             n.sequence for n in map(Name.parse, names) if n and n.member == sender.member
         }
         sender.read |= numbers(read)
-        broken = numbers(gone) | self._deleted(sender, note.name.sequence)
+        unread = self._unread_answers(sender, note.name.sequence)
+        broken = numbers(gone) | await asyncio.to_thread(self._outbox.lost, sender.member, unread)
         self._outbox.remove(lambda n: n.member == sender.member and n.sequence in broken)
         for sequence in broken:
             self._inbox.again(sender.member, sequence)
@@ -202,12 +203,12 @@ class SpoolReader:
         except Unanswered as error:
             logger.warning("%s: %s", note.name, error)
 
-    def _deleted(self, sender: Sender, until: int) -> set[int]:
-        """Requests before ``until`` whose answers are no longer complete, though the island has not read them."""
+    def _unread_answers(self, sender: Sender, until: int) -> set[int]:
+        """Return the numbers of the answered requests before ``until`` whose answers the island has not read."""
         mine = lambda n: n.member == sender.member
         answered = map(Name.parse, self._inbox.listed - sender.pending.keys() - sender.done)
         asked = {n.sequence for n in answered if n and mine(n) and n.suffix == "json" and n.kind != NOTE}
-        return {n for n in asked if n < until} - self._outbox.complete(sender.member) - sender.read
+        return {n for n in asked if n < until} - sender.read
 
     async def _handle(self, sender: Sender, message: Message) -> bool:
         """Handle a request and return whether it is finished."""

@@ -172,24 +172,26 @@ class Outbox:
         found = [Name.parse(name) for name in listed(self._folder)]
         return [name for name in found if name is not None and chosen(name)]
 
-    def complete(self, member: Member) -> set[int]:
-        """Return the sequence numbers of a member's messages that still have their manifest and all of their parts.
+    def lost(self, member: Member, sequences: set[int]) -> set[int]:
+        """Return those of a member's sequence numbers whose messages lack their manifest or one of their parts.
 
         A site's purge deletes single files, and the receiver would wait forever for the rest of such a message.
         """
-        names = {str(name): name for name in self.names(lambda name: name.member == member)}
-        numbers = set()
-        for file, name in names.items():
-            if name.suffix != "json":
-                continue
-            try:
-                content = json.loads(read_file(self._folder / file, MANIFEST_LIMIT))
-                manifest: _Manifest = convert(content, _Manifest)
-            except (FileNotFoundError, Damaged, ValueError, RecursionError):  # such a message is lost too
-                continue
-            if all(part.file in names for part in manifest.parts.values()):
-                numbers.add(name.sequence)
-        return numbers
+        if not sequences:
+            return set()
+        names = self.names(lambda name: name.member == member and name.sequence in sequences)
+        files = set(map(str, names))
+        manifests = (name for name in names if name.suffix == "json")
+        return sequences - {name.sequence for name in manifests if self._has_parts(name, files)}
+
+    def _has_parts(self, name: Name, files: Collection[str]) -> bool:
+        """Whether a manifest is readable, and all of its parts are among ``files``."""
+        try:
+            content = json.loads(read_file(self._folder / str(name), MANIFEST_LIMIT))
+            manifest: _Manifest = convert(content, _Manifest)
+        except (FileNotFoundError, Damaged, ValueError, RecursionError):
+            return False
+        return all(part.file in files for part in manifest.parts.values())
 
     def remove(self, chosen: Callable[[Name], bool]) -> None:
         """Delete messages, manifests first, so that a partly deleted message never looks complete."""

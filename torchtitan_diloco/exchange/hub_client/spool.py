@@ -320,9 +320,12 @@ class SpoolLink:
         # The island is a member until a note of the hub says otherwise.
         return Alive(member=True, fastest=self._fastest or UNSET).to_json()
 
+    def _open_requests(self) -> list[Request]:
+        return [request for request in self._requests.values() if request.sent and request.answer is None]
+
     def _watch_transfers(self, since: float) -> None:
         """Report a response whose parts have grown, or a state that the mirror is uploading out of sight."""
-        open_ = [request for request in self._requests.values() if request.sent and request.answer is None]
+        open_ = self._open_requests()
         member = f"{self._member.island}.{self._member.incarnation}"
         prefixes = tuple(f"{request.kind}.{member}.{request.sequence}." for request in open_)
         before = self._downloaded
@@ -337,9 +340,10 @@ class SpoolLink:
         self._watch_transfers(max(self._noted_at, time.monotonic() - 2 * self._notes_s))
         self._reload_key()  # the hub drops a heartbeat with an old key without an answer
         self._read &= self._inbox.listed
-        here = self._outbox.complete(self._member)
-        for request in self._requests.values():  # a site deletes old files
-            request.lost |= request.sent and request.answer is None and request.sequence not in here
+        open_ = self._open_requests()
+        lost = self._outbox.lost(self._member, {request.sequence for request in open_})
+        for request in open_:
+            request.lost |= request.sequence in lost
         sequence = self._next()
         body = {"beat": self._beat_body, "read": sorted(self._read), "refused": self._inbox.refused}
         self._outbox.send(NOTE, self._member, sequence, self._started, body)
