@@ -27,7 +27,5 @@ def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["resume_leased", "resume_sparse"])
-def test_a_stored_run_resumes_with_the_same_losses(name: str, values: Any, monkeypatch: Any) -> None:
-    # An island trains on without a result if its hub seems cut off, which the stored losses do not include.
-    monkeypatch.setattr("torchtitan_diloco.exchange.hub_client.session.Session.is_cut_off", False)
+def test_a_stored_run_resumes_with_the_same_losses(name: str, values: Any) -> None:
     assert_contains(plain(getattr(formats_0_3, name)()), values[name], TRAINING_TOLERANCE)
