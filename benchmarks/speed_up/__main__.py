@@ -40,8 +40,9 @@ def main(argv: Sequence[str]) -> None:
     stored = Comparison(Results(options.results, {}))
     speed_ups = report.table(training, [case for case in cases if case in report.CASES])
     tuned = report.table(training, [case for case in cases if case in report.TUNED_CASES], TUNED_ALONE)
-    optimizers = report.optimizer_table(stored if options.cases else training)
-    schedules = report.schedule_table(stored if options.cases else training)
+    losses = stored if options.cases else training
+    optimizers = report.optimizer_table(losses)
+    schedules = report.schedule_table(losses)
     settings = report.settings_table(SEARCHES, stored.search)
     print(report.printed(speed_ups, tuned, optimizers, schedules, settings))
 

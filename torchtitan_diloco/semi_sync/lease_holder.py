@@ -170,7 +170,7 @@ class LeaseHolder:
         return dict(sorted(spans.items(), key=lambda item: item[1][1] == END))
 
     def _claims(self, pool: Pool, free: Region, held: int) -> Iterator[Block]:
-        """Yield free samples beyond those that the next term's grants will take. The last block is endless."""
+        """Yield free samples beyond those that the next slot's grants can take. The last block is endless."""
         wanted = pool.wanted()
         lane = self._lane(pool.layout, held, sorted(wanted))
         # One slot may grant every island its full stock, as it does when the initial members' claims end.

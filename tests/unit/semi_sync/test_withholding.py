@@ -8,6 +8,7 @@ from harness.events import events
 from harness.guarded_runs import ADAPTIVE, Case, GuardedSite, Island, run
 from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
+from tests.unit.config.test_edition import SHORT
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.data.auditing.run_audit import audit_run
@@ -284,10 +285,6 @@ def test_a_probation_piles_up_no_progress_and_allows_a_usual_gap(
 
 def test_the_guard_is_tested_and_measured_with_the_editions_outer_step(tmp_path):
     file = tmp_path / "run.toml"
-    file.write_text(
-        'job.edition = 2\nmodel.name = "llama3"\n'
-        'data.sources = [{ path = "corpus", prepare_from = "bundled:kjv" }]\n'
-        'islands = [{ id = 0, site = "cloud" }, { id = 1, site = "cloud" }]\n'
-    )
+    file.write_text("job.edition = 2" + SHORT)
     config = load_config(file).config
     assert {key: get(config, f"semi_sync.{key}") for key in ADAPTIVE} == ADAPTIVE
