@@ -197,6 +197,9 @@ def test_a_restored_hub_does_not_presume_a_merge_in_a_slot_that_it_has_skipped(
         islands = start(config_of(1), ENDLESS, hub.url)
         (island,) = islands
         train(islands, lambda: island.merges_with(0) >= 2)
+        # No slot may be open when the hub stops, or the next hub would merge its delta at once.
+        method = island.method
+        train(islands, lambda: method.outer.slot == method.clock.reached(island.step + 1))
     outage_end = island.step + 40
     train(islands, lambda: island.step >= outage_end)
     slots = island.method.gateway.transport._slots
