@@ -161,8 +161,8 @@ class SpoolLink:
         """Send every unanswered request again."""
         with self._lock:
             self._note_seen = -1  # a hub on another host numbers its notes by another clock
-            for request in self._requests.values():
-                request.lost |= request.sent and request.answer is None
+            for request in self._open_requests():
+                request.lost = True
 
     # ---- as HubLink ------------------------------------------------------------------------------------------------
 
