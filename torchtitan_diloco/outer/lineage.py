@@ -89,7 +89,7 @@ class Fork(NamedTuple):
     Attributes:
         versions: Of the fragments.
         slot: The histories share all earlier slots.
-        is_expected: Whether the fork comes from an island's own decision to overtake.
+        is_expected: Whether the fork comes from ``lighthouse.overtake``.
     """
 
     versions: tuple[int, ...]
@@ -117,7 +117,7 @@ def fork_between(mine: State, theirs: State) -> Fork | None:
         return None
     # Failed slots have no version, so the number of commits is only a lower bound.
     slot = takeover.slot if takeover and takeover.versions == tuple(versions) else sum(versions)
-    return Fork(tuple(versions), slot, bool(takeover and takeover.is_automatic))
+    return Fork(tuple(versions), slot, bool(takeover and takeover.is_overtaking))
 
 
 def _beginning(state: State) -> str:

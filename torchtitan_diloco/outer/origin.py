@@ -39,6 +39,10 @@ class Origin(msgspec.Struct, frozen=True):
         return Origin(self.weights, max(int(now), replaces + 1), replaces)
 
 
+UNKNOWN = Origin("")
+"""Stands in for the origin of a state that has none."""
+
+
 class Takeover(msgspec.Struct, frozen=True, order=True):
     """A restart from one island's state, although an absent island may have had a newer one.
 
@@ -46,12 +50,14 @@ class Takeover(msgspec.Struct, frozen=True, order=True):
         slot, versions: The next slot and the fragments' versions of that state.
         term: See ``SavedMembership.term``.
         is_automatic: Whether the island has decided it, rather than a user with ``resume-alone``.
+        is_overtaking: Whether it did so with ``lighthouse.overtake``, by which the user agrees to lose the shorter history.
     """
 
     slot: Natural
     versions: tuple[Natural, ...]
     term: Natural
     is_automatic: bool
+    is_overtaking: bool = False
 
 
 def origin_of(state: State) -> Origin | None:

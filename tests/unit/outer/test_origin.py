@@ -72,7 +72,15 @@ def test_both_sides_of_an_overtaking_know_where_they_parted(make, monkeypatch, k
     monkeypatch.setattr(lineage, "KEPT", kept)
     common = make(RANDOM, 3)
     overtaking = common.copy()
-    overtaking.takeovers = (Takeover(3, (3,), 9, is_automatic=True),)
+    overtaking.takeovers = (Takeover(3, (3,), 9, is_automatic=True, is_overtaking=True),)
     sides = train(common, 6, island=1).describe(), train(overtaking, 12).describe()
     assert fork_between(*sides) == fork_between(*sides[::-1]) == Fork((3,), 3, is_expected=True)
     assert fork_between(common.describe(), sides[1]) is None
+
+
+def test_a_fork_is_unexpected_unless_the_user_has_allowed_overtaking(make):
+    common = make(RANDOM, 3)
+    resumed = common.copy()
+    resumed.takeovers = (Takeover(3, (3,), 9, is_automatic=True),)
+    fork = fork_between(train(common, 6, island=1).describe(), train(resumed, 12).describe())
+    assert not fork.is_expected

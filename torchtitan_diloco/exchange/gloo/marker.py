@@ -15,7 +15,7 @@ from torchtitan_diloco.exchange.gloo.start_rule import (
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.run_marks import Mark, name_digest, parse, replica_ids, spell
 from torchtitan_diloco.outer.budget import highest_budget
-from torchtitan_diloco.outer.origin import Origin
+from torchtitan_diloco.outer.origin import UNKNOWN, Origin
 from torchtitan_diloco.outer.rollback import unpack
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
@@ -128,7 +128,7 @@ class Marker:
             self._send(mark)
 
     def _describe(self, since: float = 0.0, ended: float = 0.0) -> Mark:
-        origin = self.origin or Origin("")
+        origin = self.origin or UNKNOWN
         saved = self._primary.saved
         return Mark(
             island=self._hello.island,

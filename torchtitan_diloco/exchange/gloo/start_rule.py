@@ -133,22 +133,21 @@ def decide(facts: Facts) -> Decision:
         return Decision(Action.REFUSE, REPLACED)
     if facts.marks is None:
         return UNREAD
+    marks = marks_of_run(facts.marks, facts.origin.began)
+    end = standing_end(marks)
     if facts.is_running:
-        return Decision(Action.JOIN) if facts.is_primary else _wait_for_members(facts)
+        return Decision(Action.JOIN) if facts.is_primary else _wait_for_members(facts, end)
     if facts.is_overridden and not facts.lacks_weights:
         why = f"resuming without the other islands, because of {facts.override}"
         return Decision(Action.FOUND if me.is_new else Action.TAKE_OVER, why)
 
-    marks = marks_of_run(facts.marks, facts.origin.began)
-    end = standing_end(marks)
     if end and end.length >= facts.length and end.generation >= facts.generation:
         finished = finished_islands(marks)
         if _is_repetition(facts, marks):
             decision = _begin(facts, marks=())
             remark = f" (islands {finished} have finished the last run of this name, so this job repeats it)"
-            return (
-                decision._replace(why=decision.why + remark) if decision.action is Action.WAIT else decision
-            )
+            is_waiting = decision.action is Action.WAIT
+            return decision._replace(why=decision.why + remark) if is_waiting else decision
         if me.is_new or me.island not in finished:  # otherwise it has gone back on purpose
             return Decision(Action.END, _ended(facts, finished))
     if facts.awaited is None:
@@ -272,10 +271,8 @@ def _continue(facts: Facts, marks: Sequence[Mark], end: Mark | None) -> Decision
     if facts.best == me and not me.is_new:
         if end and (me.standing == end.standing or facts.generation > end.generation):
             return Decision(Action.OVERTAKE, "this island reopens the finished run")
-        lead = (
-            max((mark.standing for mark in absent if mark.term >= facts.abandoned_term), default=0)
-            - me.standing
-        )
+        standings = [mark.standing for mark in absent if mark.term >= facts.abandoned_term]
+        lead = max(standings, default=0) - me.standing
         names = _names(facts, missing)
         emptied = {mark.island for mark in absent if not (mark.standing or mark.since)}
         emptied |= {each.island for each in facts.others if each.is_new}
@@ -284,13 +281,13 @@ def _continue(facts: Facts, marks: Sequence[Mark], end: Mark | None) -> Decision
         is_lead_known = latest_marks(marks).keys() | present >= set(missing)
         if facts.may_overtake and is_lead_known and lead <= sum(each.reach for each in facts.waiting):
             return Decision(Action.OVERTAKE, f"this island trains on without {names} (lighthouse.overtake)")
-    return _wait_for_members(facts, rivals)
+    return _wait_for_members(facts, end, rivals)
 
 
-def _wait_for_members(facts: Facts, rivals: Sequence[int] = ()) -> Decision:
+def _wait_for_members(facts: Facts, end: Mark | None, rivals: Sequence[int] = ()) -> Decision:
     members = facts.saved.members
     names = _names(facts, facts.awaited or rivals)
-    if end := standing_end(marks_of_run(facts.marks or (), facts.origin.began)):
+    if end:
         goal = f"island {end.island}, which has the final model of the run that this island reopens"
         return Decision(Action.WAIT, f"{goal} (submit that site again, with the same file)")
     if facts.me.island not in members:

@@ -22,7 +22,7 @@ from torchtitan_diloco.exchange.gloo.start_rule import (
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.run_marks import Mark
 from torchtitan_diloco.outer.bootstrap import founder_of
-from torchtitan_diloco.outer.origin import Origin, Takeover
+from torchtitan_diloco.outer.origin import UNKNOWN, Origin, Takeover
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
@@ -118,7 +118,7 @@ class Starter:
         clock = hello.clock
         facts = Facts(
             me=Candidate(hello.island, state.standing, not state.turn, self._marker.reach()),
-            origin=state.origin or Origin(""),
+            origin=state.origin or UNKNOWN,
             length=(clock.budget.tokens if clock.budget else clock.steps) if clock else ENDLESS,
             has_budget=bool(clock and clock.budget),
             others=[_candidate(p) for p in peers if p.phase in WAITING and p.island != hello.island],
@@ -165,7 +165,9 @@ class Starter:
             self.name_run(state)
         elif action is not Action.RESTART:
             versions = tuple(fragment.version for fragment in state.states)
-            takeover = Takeover(state.slot, versions, self._primary.saved.term, action is Action.OVERTAKE)
+            is_automatic = action is Action.OVERTAKE
+            is_overtaking = is_automatic and self._config.overtake
+            takeover = Takeover(state.slot, versions, self._primary.saved.term, is_automatic, is_overtaking)
             state.takeovers = (*state.takeovers, takeover)
         self._primary.file.clear_override()
 
