@@ -21,6 +21,7 @@ from torchtitan_diloco.semi_sync import entry_gateway
 FAULTS = (2,)
 REGRESSIONS = (
     1029,  # the last member is purged, and the other islands never run all at once
+    2015,  # an island finishes a rolled-back run while it is cut off, and only its next job can mark that end
 )
 
 

@@ -121,8 +121,7 @@ class Marker:
             return
         if has_finished and self.length:
             # A later job of a finished island must not make the end seem more recent.
-            earlier = self._of_own_run() if self._hello.finished else []
-            if not any(mark.ended and mark.island == self._hello.island for mark in earlier):
+            if not (self._hello.finished and self._hello.island in self.finished_islands()):
                 self._send(self._describe(ended=time.time()))
         elif self._is_needed and self._since and (mark := self._describe(self._since)) != self._marked:
             self._send(mark)
