@@ -70,8 +70,8 @@ class PacedCampaign(Campaign):
         super().require_final_model()
         for site in self.finished_sites():
             method = site.method
-            # A rollback to just before the end can leave an island one step past it when it learns of it.
-            assert 0 <= site.step - method.last_step() <= bool(method.rollbacks)
+            # An island that joins or is rolled back just before a budget's end takes a step number before that end is known.
+            assert 0 <= site.step - method.last_step() <= self.config.sync_every
             assert method.schedule_step(site.step) >= 0.95 * site.steps
             counts = method.token_account.counts()
             assert counts.merged + sum(counts.lost.values()) == counts.trained == self.counted[site.island.id]
