@@ -183,6 +183,15 @@ def takes_precedence(mine: State, theirs: State) -> bool:
     return _rank(mine) > _rank(theirs)
 
 
+def loses_to(mine: State, theirs: State) -> bool:
+    """Return whether ``theirs`` takes precedence, and lacks some commits of ``mine``."""
+    return (
+        have_diverged(mine, theirs)
+        and takes_precedence(theirs, mine)
+        and fork_between(mine, theirs) is not None
+    )
+
+
 def has_more(mine: State, theirs: State) -> bool:
     """Compare generations, then committed tokens, strictly. A newcomer needs more to replace the state of a running run."""
     return _rank(mine)[:2] > _rank(theirs)[:2]

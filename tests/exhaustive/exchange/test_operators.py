@@ -22,6 +22,7 @@ FAULTS = (2,)
 REGRESSIONS = (
     1029,  # the last member is purged, and the other islands never run all at once
     2015,  # an island finishes a rolled-back run while it is cut off, and only its next job can mark that end
+    3105,  # an island has sent later slots ahead when its history loses
 )
 
 

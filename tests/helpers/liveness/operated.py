@@ -207,7 +207,10 @@ class OperatedCampaign(PacedCampaign):
         site = self.rng.choice([self.sites[0], self.rng.choice(self.sites)])
         others = [other for other in self.sites if other is not site and other not in self.outdated]
         goes_on = self.reopened_at is None or all(
-            other.submitted is not None and other.saved_at > self.reopened_at and not other.done
+            other.submitted is not None
+            and other.saved_at > self.reopened_at
+            and not other.done
+            and not (site.has_model and other.has_model and _model_of(other)[0] < _model_of(site)[0])
             for other in others
         )
         if (

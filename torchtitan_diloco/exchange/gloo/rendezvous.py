@@ -36,7 +36,7 @@ from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.amendments import amended, differences, differing_values
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.identity import HELD_OUT_FROM
-from torchtitan_diloco.outer.lineage import several_ends
+from torchtitan_diloco.outer.lineage import loses_to, several_ends
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.state import OuterState
@@ -310,12 +310,16 @@ class Rendezvous:
         """Describe the progress of the state download; "" if there is none."""
         return self._downloader.progress()
 
-    def heal(self, state: OuterState) -> Joined:
-        """Update ``state`` from the most advanced member, waiting for one if necessary."""
+    def heal(self, state: OuterState, *, has_offers: bool = False) -> Joined:
+        """Update ``state`` from the most advanced member, waiting for one if necessary.
+
+        An island that ``has_offers`` for later slots must end its membership if its history loses, so this raises
+        LineageSuperseded then. Those offers could otherwise put anchors of the lost history into the run's.
+        """
         self._deadline.restart()
         while True:
             self._wait("an island with the run's state", lambda peers: bool(self._others()))
-            joined = self._take(state, whole=False)
+            joined = self._take(state, whole=False, has_offers=has_offers)
             if joined is not None:
                 return self._with_present(joined)
 
@@ -550,7 +554,7 @@ class Rendezvous:
         others = [p for p in holders(self._membership.peers) if p.island != self._hello.island]
         return [p for p in latest_generation(others) if p.generation >= self._generation]
 
-    def _take(self, state: OuterState, *, whole: bool) -> Joined | None:
+    def _take(self, state: OuterState, *, whole: bool, has_offers: bool = False) -> Joined | None:
         """Download the most advanced member's state. Return None if this attempt fails."""
         source = max(
             self._others(),
@@ -564,7 +568,7 @@ class Rendezvous:
         last_received = self.last_received
         try:
             self._check_settings(source, state)
-            return self._copy(state, source, whole=whole)
+            return self._copy(state, source, whole=whole, has_offers=has_offers)
         except (httpx.HTTPError, Unreachable, ValueError) as error:
             drop_tracebacks(error)
             if isinstance(error, ValueError):  # a corrupt state is discarded, so it is no progress
@@ -586,12 +590,14 @@ class Rendezvous:
                 step = max(step, client.step())
         return step
 
-    def _copy(self, state: OuterState, source: Peer, *, whole: bool) -> Joined:
+    def _copy(self, state: OuterState, source: Peer, *, whole: bool, has_offers: bool = False) -> Joined:
         """Copy the source's state, or only its newer fragments, into ``state``. Only differences are transferred."""
         began = time.monotonic()
         self._note(Waiting((source.island,), time.time(), f"its state, from {source.url}"))
         with PeerClient(source.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
             offered = client.state()
+            if has_offers and loses_to(state.describe(), offered["state"]):
+                raise LineageSuperseded("the others continued from a history with more tokens")
             received = self._downloader.take(
                 state,
                 offered,

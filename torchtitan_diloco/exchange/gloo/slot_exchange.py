@@ -107,6 +107,11 @@ class SlotExchange:
         self.traffic.open(header.slot)
         self._events.put(partial(self._protocol.offer, header, unsharded(payload), outer_step))
 
+    @property
+    def has_offers(self) -> bool:
+        """Whether the island has yet to collect the outcome of any slot that it has offered."""
+        return bool(self._offered or self._outcomes)
+
     def has_result(self, slot: int) -> bool:
         return slot in self._outcomes
 

@@ -98,7 +98,7 @@ class GlooTransport(Transport):
     def heal(self, state: OuterState) -> Joined:
         if self._connection.superseded:
             raise LineageSuperseded("the others continued from a history with more tokens")
-        return self._states.rendezvous.heal(state)
+        return self._states.rendezvous.heal(state, has_offers=self._slots.has_offers)
 
     def _adopted(self, state: OuterState, step: int) -> None:
         self.progress(step)
