@@ -74,13 +74,10 @@ class Campaign(Run):
         Our schedules follow the merged tokens, so the steps of all sites add up. TorchFT's sites share one step count.
         """
         slowdowns = self.arm.slowdowns
-        periods = (
-            self.calendar.periods_with_model()
-            if self.arm == LIGHTHOUSE
-            else self.calendar.periods(len(slowdowns))
-        )
+        if self.arm == LIGHTHOUSE:
+            return self.calendar.longest_history([1 / each for each in slowdowns], until_h) * STEPS_PER_HOUR
         total = 0.0
-        for begin, end, sites in periods:
+        for begin, end, sites in self.calendar.periods(len(slowdowns)):
             speed = bool(sites) if self.arm == STOCK else sum(1 / slowdowns[site] for site in sites)
             total += max(0.0, min(end, until_h) - begin) * speed
         return total * STEPS_PER_HOUR
@@ -138,6 +135,7 @@ class Campaign(Run):
             "transport.exchange_timeout_s": 2 * HEARTBEAT_TIMEOUT_S,
             "lighthouse.join_timeout_s": HEARTBEAT_TIMEOUT_S,
             "lighthouse.patience_s": 24 * HOUR_S,  # the calendar has no other job for a site that requeues
+            "walltime.margin_s": HOUR_S / 5,  # Slurm's warning comes before this margin
         }
 
     def _stock(self, island: int) -> Settings:

@@ -2,7 +2,7 @@
 
 import itertools
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from benchmarks.campaign import HOUR_S, WEEK_S, Jobs, allocations
@@ -40,10 +40,18 @@ class Calendar:
         for begin, end in itertools.pairwise(changes):
             yield begin, end, {site for site in range(sites) if self.job_end(site, begin)}
 
-    def periods_with_model(self) -> Iterator[tuple[float, float, set[int]]]:
-        """Yield the `periods` in which a site with the newest model has a job. Site 0 starts the run."""
-        holders = {0}
+    def longest_history(self, speeds: Sequence[float], until_h: float) -> float:
+        """Return the work in the newest model of a Lighthouse run, in hours of a site of speed 1. Site 0 starts the run.
+
+        Sites that meet continue the longest of their histories. They overtake an absent site if those of them that have
+        trained before can pass it in half of the rest of their jobs.
+        """
+        held = [0.0] * SITES
         for begin, end, sites in self.periods():
-            if sites & holders:
-                holders = sites
-                yield begin, end, sites
+            best = max((held[site] for site in sites), default=0.0)
+            left_h = {site: (self.job_end(site, begin) or begin) - begin for site in sites if held[site]}
+            reach = sum(speeds[site] * hours for site, hours in left_h.items()) / 2
+            if max(held) - best <= reach and (best or 0 in sites):
+                work = max(0.0, min(end, until_h) - begin) * sum(speeds[site] for site in sites)
+                held = [best + work if site in sites else own for site, own in enumerate(held)]
+        return max(held)

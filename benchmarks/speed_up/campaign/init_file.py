@@ -18,8 +18,6 @@ STEP_S = 7.8
 """The fastest site's step time with 14B parameters, as `plan` predicts it."""
 OF_THE_MODEL = ("model.", "data.sources", "training.", "compile.")
 OF_THE_SITES = ("islands", "transport.urls", "lighthouse.address")
-UNMEASURED = ("lighthouse.overtake", "island.rewarm_steps")
-"""`init` writes these for a Lighthouse, but the published runs lack them."""
 
 
 @cache
@@ -28,8 +26,4 @@ def written_by_init(sites: tuple[str, ...]) -> Settings:
     step_s = [STEP_S * slowdown for slowdown in RECIPE_SPEEDS]
     inputs = Inputs(sites=sites, wan=["2Gbit,25ms"], step_s=step_s)
     tables = tomllib.loads(draft_of(CLUSTER_RECIPE, Path("run.toml"), inputs).toml())
-    return {
-        key: value
-        for key, value in flatten(tables)
-        if not key.startswith(OF_THE_MODEL + OF_THE_SITES + UNMEASURED)
-    }
+    return {key: value for key, value in flatten(tables) if not key.startswith(OF_THE_MODEL + OF_THE_SITES)}

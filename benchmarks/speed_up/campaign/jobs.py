@@ -1,5 +1,6 @@
 """The program of one job. The hooks only pace and measure it."""
 
+import math
 import os
 import time
 from collections.abc import Callable, MutableSequence
@@ -48,7 +49,10 @@ class JobProbe:
         self.seconds[1] += excess_s
 
 
-def our_job(words: list[str], probe: JobProbe) -> None:
+def our_job(words: list[str], probe: JobProbe, end: float | None = None) -> None:
+    """``end`` is the job's end in epoch seconds, if the island is to know it."""
+    if end is not None:
+        os.environ["SLURM_JOB_END_TIME"] = str(math.ceil(end))
     # A leaving island waits two seconds for its peers. That has no setting, and would be 24 minutes of the calendar.
     drain_delay.TOGETHER_S *= HOUR_S / 3600
     programs.our_island(words, probe.before_rest)

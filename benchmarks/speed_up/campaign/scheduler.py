@@ -7,6 +7,7 @@ import signal
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from multiprocessing.process import BaseProcess
@@ -16,7 +17,7 @@ from safetensors.torch import load_file
 
 from benchmarks.speed_up import programs, real
 from benchmarks.speed_up.campaign import final_model, jobs
-from benchmarks.speed_up.campaign.arms import ALONE, HOUR_S, SAVE_EVERY, STOCK, Campaign
+from benchmarks.speed_up.campaign.arms import ALONE, HOUR_S, LIGHTHOUSE, SAVE_EVERY, STOCK, Campaign
 from benchmarks.speed_up.comparison import SEEDS
 from benchmarks.speed_up.compiled_step import held_out_loss
 from benchmarks.speed_up.results import Outcome
@@ -72,7 +73,7 @@ class Site:
         if has_time and not self.process and self.state != "done":
             crash = self._run.calendar.crashes[self.number]
             self._kill_h = crash if hour < crash < end else end
-            self._start(sites)
+            self._start(sites, left_s=(end - hour) * HOUR_S)
         elif self.process and not (has_time or self._is_warned or self._run.arm == STOCK):
             self._is_warned = True
             os.kill(self.process.pid, signal.SIGUSR1)
@@ -83,12 +84,14 @@ class Site:
             self.process.join()
         self.process = None
 
-    def _start(self, sites: list["Site"]) -> None:
+    def _start(self, sites: list["Site"], left_s: float) -> None:
         self.starts += 1
         self._is_warned = False
         words = ["--job.config_file", f"island-{self.number}.toml"]
-        program = jobs.our_job
-        if self._run.arm == STOCK:
+        program: Callable[..., None] = jobs.our_job
+        if self._run.arm == LIGHTHOUSE:  # a site overtakes only if its job is long enough
+            program = partial(jobs.our_job, end=time.time() + left_s)
+        elif self._run.arm == STOCK:
             program = jobs.stock_job
             # The loader's position is not restored, so each start reshuffles the text.
             words += ["--data.seed", str(10_000 * self._run.seed + 1000 * self.number + self.starts)]
