@@ -22,6 +22,22 @@ from torchtitan_diloco.launcher.signals import stop_requests
 
 PROGRAM = "torchtitan-diloco"
 
+FIRST_RUNS = {
+    "A first run on this machine": (
+        f"{PROGRAM} init",
+        f"{PROGRAM} run quickstart.toml",
+        f"{PROGRAM} status outputs/quickstart",
+        f"{PROGRAM} export outputs/quickstart -o model",
+    ),
+    "A first run on clusters, through a hub (docs/guides/first-cluster-run.md)": (
+        f"{PROGRAM} init --sites SITE SITE --wan 1Gbit,25ms  # prints every step",
+        f"{PROGRAM} hub init run.toml",
+        f"{PROGRAM} hub serve run.toml --restart",
+        "bash commands.txt  # at each site, once it has the data; submits the jobs",
+    ),
+}
+"""The command lines with which ``--help`` begins, in the order in which to run them."""
+
 GROUPS = {
     "Train on this machine": {
         "init": "write a starting TOML file from a recipe, your text and your model",
@@ -78,6 +94,9 @@ VERBATIM_FLAGS = frozenset({"--json", "--dry-run", "--dry_run", "--prompt"})
 def usage() -> str:
     """The text of ``--help``."""
     width = max(map(len, COMMANDS))
+    first_runs = (
+        f"{title}:\n" + "".join(f"  {line}\n" for line in lines) for title, lines in FIRST_RUNS.items()
+    )
     groups = (
         f"{title}:\n" + "".join(f"  {name:<{width}}  {line}\n" for name, line in commands.items())
         for title, commands in GROUPS.items()
@@ -85,6 +104,7 @@ def usage() -> str:
     return "\n".join(
         (
             f"usage: {PROGRAM} COMMAND ...\n       {PROGRAM} --version\n",
+            *first_runs,
             *(wrap(group, 80) for group in groups),
             f"Run {PROGRAM} COMMAND --help for a command's options.",
             *(f"`{name}`, {line}, still works." for name, line in EARLIER_NAMES.items()),

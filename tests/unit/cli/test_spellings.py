@@ -8,7 +8,7 @@ from typing import Any, Literal, get_args, get_origin
 import pytest
 
 from tests.helpers.command_lines import parse
-from torchtitan_diloco.cli import COMMANDS, GROUPS, dispatch
+from torchtitan_diloco.cli import COMMANDS, FIRST_RUNS, GROUPS, dispatch
 from torchtitan_diloco.cli.arguments import POSITIONAL, Argument, arguments_of
 from torchtitan_diloco.cli.reference import entries, page, parsers
 from torchtitan_diloco.cli.sources import run_folders
@@ -158,7 +158,8 @@ def test_help_lists_the_commands_by_purpose(capsys: pytest.CaptureFixture[str]) 
     assert dispatch(["--help"]) == 0
     listed = re.findall(r"^(?:(\S.*):$|  (\S+)  )", capsys.readouterr().out, re.M)
     assert ["".join(pair) for pair in listed] == [
-        name for title, commands in GROUPS.items() for name in (title, *commands)
+        *FIRST_RUNS,
+        *(name for title, commands in GROUPS.items() for name in (title, *commands)),
     ]
 
 
