@@ -1,9 +1,25 @@
 site_name: torchtitan_diloco
 site_dir: build/site
 use_directory_urls: false # so that the built site works without a web server
+# The site makes no request to another host. A Mermaid diagram or a `repo_url` would add one.
 theme:
-  name: readthedocs
-  highlightjs: false # it loads from the internet
+  name: material
+  font: false # the theme's fonts load from the internet
+  palette:
+    primary: blue grey
+  features:
+    - content.code.copy
+    - navigation.footer
+    - search.highlight
+    - toc.follow
+plugins:
+  - search
+  - offline
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
 extra_css:
   - site.css
 hooks:
@@ -15,11 +31,16 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# sites/README.md lists the sites.
+# sites/README.md lists the sites. scripts/mkdocs_hooks.py adds the linked files of the repository.
 not_in_nav: |
   /sites/*.md
+  /repository/
 
 extra:
+  generator: false
+  # Without a script of this name, the offline plug-in loads one from the internet.
+  polyfills:
+    - iframe-worker.js
   # Pages that have moved since a release printed their names. scripts/mkdocs_hooks.py writes the redirects.
   redirects:
     chat.md: guides/models.md#fine-tune-on-conversations
@@ -75,30 +96,31 @@ nav:
       - Configuration: reference/config.md
       - Supported combinations: reference/support.md
       - Known sites: sites/README.md
-      - Runs: reference/running.md
-      - Methods: reference/methods.md
-      - Decoupled DiLoCo: reference/decoupled.md
-      - Gossip: reference/gossip.md
-      - The outer step: reference/outer-step.md
-      - Data: reference/data.md
-      - Models: reference/models.md
-      - Evaluation: reference/evaluation.md
+      - Recipes and run files: reference/running.md
+      - Rebasing, pace and sync: reference/methods.md
+      - Grace window and stale deltas: reference/decoupled.md
+      - Gossip rounds and failures: reference/gossip.md
+      - Outer step formulas and codecs: reference/outer-step.md
+      - Data formats and sample order: reference/data.md
+      - Weights and chat templates: reference/models.md
+      - Held-out samples and sweep results: reference/evaluation.md
       - Python API: reference/python.md
-      - Lighthouse: reference/lighthouse.md
-      - Hub: reference/hub.md
-      - Spool: reference/spool.md
-      - Slurm: reference/slurm.md
-      - Large models: reference/large-models.md
-      - Long runs: reference/long-runs.md
-      - Rollbacks: reference/rollbacks.md
-      - Monitoring: reference/monitoring.md
-      - The guard: reference/guard.md
+      - Entry point and Lighthouse ports: reference/lighthouse.md
+      - Hub files and workers: reference/hub.md
+      - Spool mirrors: reference/spool.md
+      - Preflight and job chains: reference/slurm.md
+      - Selftest and plan: reference/large-models.md
+      - Milestones, budgets and branches: reference/long-runs.md
+      - What a rollback restores: reference/rollbacks.md
+      - Status fields and alerts: reference/monitoring.md
+      - The guard's checks: reference/guard.md
       - TorchTitan versions: reference/upgrading.md
-      - Plug-ins: reference/extending.md
+      - Plug-in contracts: reference/extending.md
   - Design:
       - Architecture: architecture.md
       - Protocol: protocol.md
       - Measurements: measurements.md
       - Benchmarks: repository/benchmarks/README.md
+      - Benchmarks of model quality: repository/benchmarks/speed_up/README.md
       - Contributing: repository/CONTRIBUTING.md
       - Changelog: repository/CHANGELOG.md

@@ -1,7 +1,7 @@
 """MkDocs hooks for links between docs/ and the rest of the repository, which MkDocs does not see.
 
-The Markdown files outside docs/ become pages, so that their links and anchors are checked too. A link to any other file of
-the repository must resolve, and appears on the site as plain text.
+Every file or folder outside docs/ that a page links to becomes a page below repository/. A Markdown file is rendered, so
+that its links and anchors are checked too. Any other file is shown as code, and a folder as a list of its files.
 
 The pages under `extra.redirects` in mkdocs.yml become redirects.
 """
@@ -9,6 +9,7 @@ The pages under `extra.redirects` in mkdocs.yml become redirects.
 import logging
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
@@ -17,11 +18,8 @@ from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
-OUTSIDE = {
-    ROOT / name: DOCS / "repository" / name
-    for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md")
-}
-"""Each file outside docs/, and its place on the site."""
+MENU_PAGES = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md")
+"""The files outside docs/ from which the search for links starts."""
 RELATIVE_LINK = re.compile(r"\[([^\[\]]*)\]\((?!\w+:)([^)#\s]+)(#[^)]*)?\)")
 REDIRECT = """<!doctype html>
 <meta charset="utf-8">
@@ -30,13 +28,74 @@ REDIRECT = """<!doctype html>
 <a href="{page}{anchor}">This page has moved.</a>
 """
 """A script, because a refresh tag would drop the anchor of the visitor's link."""
+SOURCE_PAGE = """---
+search:
+  exclude: true
+hide:
+  - toc
+---
+# `{name}`
+
+{body}
+"""
 
 logger = logging.getLogger("mkdocs.hooks.links")
 
 
+def place_of(path: Path) -> Path:
+    """Return where a file or folder of the repository is on the site, as a path below docs/."""
+    if path.is_relative_to(DOCS):
+        return path
+    place = DOCS / "repository" / path.relative_to(ROOT)
+    if path.is_dir():
+        return place / "files.md"
+    # MkDocs leaves out names that begin with a dot.
+    return place if path.suffix == ".md" else place.with_name(f"{place.name.lstrip('.')}.md")
+
+
+def files_in(folder: Path) -> list[Path]:
+    return sorted(path for path in folder.iterdir() if path.is_file())
+
+
+def linked_from(path: Path) -> Iterator[Path]:
+    """Yield the existing files and folders that the page of `path` links to."""
+    if path.is_dir():
+        yield from files_in(path)
+    elif path.suffix == ".md":
+        for link in RELATIVE_LINK.finditer(path.read_text(encoding="utf-8")):
+            target = (path.parent / link[2]).resolve()
+            if target.exists():
+                yield target
+
+
+def outside_docs() -> list[Path]:
+    """Return the files and folders outside docs/ that can be reached from a page."""
+    pending = [*DOCS.rglob("*.md"), *(ROOT / name for name in MENU_PAGES)]
+    seen = set()
+    while pending:
+        path = pending.pop()
+        if path not in seen:
+            seen.add(path)
+            pending.extend(linked_from(path))
+    return sorted(path for path in seen if not path.is_relative_to(DOCS))
+
+
+def source_page(path: Path) -> str:
+    """Return the Markdown that lists a folder, or shows a text file as code."""
+    if path.is_dir():
+        body = "\n".join(f"- [`{file.name}`]({place_of(file).name})" for file in files_in(path))
+    else:
+        body = f"`````{path.suffix.lstrip('.')}\n{path.read_text(encoding='utf-8')}\n`````"
+    return SOURCE_PAGE.format(name=path.relative_to(ROOT), body=body)
+
+
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    for source, place in OUTSIDE.items():
-        files.append(File.generated(config, str(place.relative_to(DOCS)), abs_src_path=str(source)))
+    for path in outside_docs():
+        place = str(place_of(path).relative_to(DOCS))
+        if path.suffix == ".md":
+            files.append(File.generated(config, place, abs_src_path=str(path)))
+        else:
+            files.append(File.generated(config, place, content=source_page(path)))
     for old, new in config.extra["redirects"].items():
         path, mark, anchor = new.partition("#")
         page = os.path.relpath(Path(path).with_suffix(".html"), Path(old).parent)
@@ -46,7 +105,9 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
-    source = Path(str(page.file.abs_src_path)).resolve()
+    if page.file.abs_src_path is None:  # a page of `source_page`, whose text stays as it is
+        return markdown
+    source = Path(page.file.abs_src_path).resolve()
 
     def rewrite(link: re.Match[str]) -> str:
         text, path, anchor = link.groups("")
@@ -54,9 +115,6 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
         if not target.exists():
             logger.warning("%s links to %s, which does not exist", source.relative_to(ROOT), path)
             return text
-        target = OUTSIDE.get(target, target)
-        if not target.is_relative_to(DOCS):
-            return text
-        return f"[{text}]({os.path.relpath(target, OUTSIDE.get(source, source).parent)}{anchor})"
+        return f"[{text}]({os.path.relpath(place_of(target), place_of(source).parent)}{anchor})"
 
     return RELATIVE_LINK.sub(rewrite, markdown)

@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from tests.helpers.command_lines import parse
+from torchtitan_diloco.cli import usage
 from torchtitan_diloco.config.load import _Loader, take_config_file
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
 from torchtitan_diloco.errors import UserError
@@ -99,6 +100,13 @@ def test_the_real_parsers_accept_every_command(page: str) -> None:
         if (mistake := mistake_in(argv))
     ]
     assert not wrong, "\n".join(wrong)
+
+
+def test_the_help_begins_with_the_commands_of_a_first_run() -> None:
+    _, local, clusters, *_ = usage().split("\n\n")
+    commands = [*own_commands(local), *own_commands(clusters)]
+    assert [argv[0] for argv in commands] == ["init", "run", "status", "export", "init", "hub", "hub"]
+    assert [mistake for argv in commands if (mistake := mistake_in(argv))] == []
 
 
 def test_commands_are_found_in_any_shell_syntax() -> None:
@@ -216,6 +224,13 @@ def test_every_page_that_the_source_names_exists(folder: str) -> None:
 @cache
 def redirects() -> dict[str, str]:
     return yaml.safe_load((REPO / "mkdocs.yml").read_text())["extra"]["redirects"]
+
+
+def test_no_two_entries_of_the_menu_share_a_label() -> None:
+    menu = (REPO / "mkdocs.yml").read_text().partition("\nnav:")[2]
+    labels = re.findall(r"^ *- ([^:]+):", menu, re.M)
+    assert labels
+    assert [label for label in labels if labels.count(label) > 1] == []
 
 
 @pytest.mark.parametrize("link", (REPO / "tests/unit/compat/printed_links.txt").read_text().split())
