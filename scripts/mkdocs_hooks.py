@@ -1,7 +1,7 @@
 """MkDocs hooks for links between docs/ and the rest of the repository, which MkDocs does not see.
 
 Every file or folder outside docs/ that a page links to becomes a page below repository/. A Markdown file is rendered, so
-that its links and anchors are checked too. Any other file is shown as code, and a folder as a list of its files.
+that its links and anchors are checked too. Other text is shown as code, and a folder as a list of its files.
 
 The pages under `extra.redirects` in mkdocs.yml become redirects.
 """
@@ -42,6 +42,11 @@ hide:
 logger = logging.getLogger("mkdocs.hooks.links")
 
 
+def is_published_as_is(path: Path) -> bool:
+    """Return whether `path` is Markdown, a picture or another binary file, and so needs no page around it."""
+    return path.is_file() and (path.suffix in (".md", ".svg") or b"\0" in path.read_bytes())
+
+
 def place_of(path: Path) -> Path:
     """Return where a file or folder of the repository is on the site, as a path below docs/."""
     if path.is_relative_to(DOCS):
@@ -50,7 +55,7 @@ def place_of(path: Path) -> Path:
     if path.is_dir():
         return place / "files.md"
     # MkDocs leaves out names that begin with a dot.
-    return place if path.suffix == ".md" else place.with_name(f"{place.name.lstrip('.')}.md")
+    return place if is_published_as_is(path) else place.with_name(f"{place.name.lstrip('.')}.md")
 
 
 def files_in(folder: Path) -> list[Path]:
@@ -92,7 +97,7 @@ def source_page(path: Path) -> str:
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     for path in outside_docs():
         place = str(place_of(path).relative_to(DOCS))
-        if path.suffix == ".md":
+        if is_published_as_is(path):
             files.append(File.generated(config, place, abs_src_path=str(path)))
         else:
             files.append(File.generated(config, place, content=source_page(path)))
