@@ -51,11 +51,12 @@ def place_of(path: Path) -> Path:
     """Return where a file or folder of the repository is on the site, as a path below docs/."""
     if path.is_relative_to(DOCS):
         return path
-    place = DOCS / "repository" / path.relative_to(ROOT)
+    # MkDocs leaves out names that begin with a dot.
+    names = (name.lstrip(".") for name in path.relative_to(ROOT).parts)
+    place = DOCS.joinpath("repository", *names)
     if path.is_dir():
         return place / "files.md"
-    # MkDocs leaves out names that begin with a dot.
-    return place if is_published_as_is(path) else place.with_name(f"{place.name.lstrip('.')}.md")
+    return place if is_published_as_is(path) else place.with_name(f"{place.name}.md")
 
 
 def files_in(folder: Path) -> list[Path]:

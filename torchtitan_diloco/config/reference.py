@@ -90,11 +90,12 @@ _EDITION = """## Edition 2
 release, and leaves the model, the inner optimizer and the schedule alone. See also
 [Add the edition to a run](../guides/upgrading.md#add-the-edition-to-a-run).
 
-The guides describe edition 2. A file without the key has edition 1, as do the quickstart and the other small recipes except
-`laptop_decoupled`. Edition 1 sends float32, takes a fixed outer step, overwrites the steps of the overlap, waits for the slowest
-island, and divides the data into fixed shards. It has one gateway, starts a run only with all islands, and has no checkpoints,
-milestones or held-out data by default. Its hub saves a fragment after every slot, which extrapolates to about 12 GB at 14B
-parameters in ten fragments. To get a single behavior of edition 2 in such a file, set its key from the table.
+The guides describe edition 2. A file without the key has edition 1, as do the quickstart and the other small recipes
+except `laptop_decoupled`. Edition 1 sends float32, takes a fixed outer step, overwrites the steps of the overlap, waits
+for the slowest island, and divides the data into fixed shards. It has one gateway, starts a run only with all islands,
+and has no checkpoints, milestones or held-out data by default. Its hub saves a fragment after every slot, which
+extrapolates to about 12 GB at 14B parameters in ten fragments. To get a single behavior of edition 2 in such a file, set
+its key from the table.
 
 - *Merged* runs are those of `diloco`, `local_sgd` and `decoupled`. A condition must hold for every island in the file.
 - Your own config function decides all of `[checkpoint]`, `[validation]`, `[comm]` and `[activation_checkpoint]`, so turn
