@@ -11,6 +11,7 @@ from functools import partial
 from unittest import mock
 
 from tests.helpers.liveness.campaign import JOB_S, LIMIT_S, QUEUE_S, GlooSite
+from tests.helpers.liveness.lighthouse import LIGHTHOUSE
 from tests.helpers.liveness.paced import PacedCampaign
 from tests.helpers.liveness.search import Marking
 from torchtitan_diloco.checkpoint.outer import write_outer
@@ -92,6 +93,7 @@ class OperatedCampaign(PacedCampaign):
         self.beginning, self.runs = 0, 0
         self.finishers, self.outdated, self.purged = [], [], []
         self.reopened_at, self.earlier_ends = None, []
+        self.has_unmarked_end = False
         commit = OuterState.commit
 
         def observe(state, *arguments):
@@ -139,6 +141,21 @@ class OperatedCampaign(PacedCampaign):
                 return
             waits = waits + 1 if result[0].startswith("waited") else 0
             assert waits < REQUEUES or not self.finishers, f"island {site.island.id} never learns of the end"
+            if waits == 5:
+                self._follow_remedy(site, result[0])
+
+    def _follow_remedy(self, site, message):
+        """Submit the finished sites again, in the two cases in which only a person can end a site's wait.
+
+        Either its file alone asks for more than the final model has, or the Lighthouse was down at the end.
+        """
+        asks_for_more = any(site.tokens > other.tokens for other in self.finishers)
+        has_unknown_end = self.has_unmarked_end and self.reopened_at is not None and not self.finishers
+        if (asks_for_more and "submit that site again" in message) or has_unknown_end:
+            self.note(f"the sites are submitted again with the file of island {site.island.id}")
+            for other in self.sites:
+                other.tokens = site.tokens
+            self._reopen([other for other in self.sites if other.has_model])
 
     def _ends_chain(self, site, reason):
         number = site.island.id
@@ -156,6 +173,8 @@ class OperatedCampaign(PacedCampaign):
             self._reopen(self.sites)
             return False
         elif site not in self.outdated and _model_of(site) not in self.earlier_ends:
+            is_unmarked_so_far = self.has_unmarked_end or not self.finishers
+            self.has_unmarked_end = is_unmarked_so_far and not self.network.reaches(number, LIGHTHOUSE)
             self.finishers.append(site)
         return True
 
