@@ -1,7 +1,8 @@
 """The parts of ``threading`` and ``time`` that the hub client uses, on a virtual clock."""
 
 import math
-from contextlib import nullcontext, suppress
+import threading
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
@@ -13,6 +14,8 @@ from harness.virtual_network import Killed
 from torchtitan_diloco import runtime
 
 ALIVE = SimpleNamespace(killed=False)
+REAL_THREADS = {"close-file", "hedge", "hub-store", "torch-threads"}
+"""Threads of modules that block on the real clock, and so cannot be tasks."""
 
 
 @dataclass(eq=False, slots=True)
@@ -83,11 +86,24 @@ class ProcessClock(VirtualClock):
         """Stand in for ``concurrent.futures.wait``."""
         return SimpleNamespace(done=self.wait_for(lambda: all(each.done() for each in futures), timeout))
 
+    @contextmanager
     def installed(self, **classes):
         """Return a context in which the package has this clock's time and threads. ``classes`` replace some of those."""
         classes = {"Thread": Thread, "Event": Event, "Condition": Condition, "RLock": RLock} | classes
         bound = {name: partial(kind, self) for name, kind in classes.items()}
-        return runtime.replaced(time=self, threading=SimpleNamespace(Lock=nullcontext, **bound), futures=self)
+        simulated = bound.pop("Thread")
+
+        def thread(name, **options):
+            return (threading.Thread if name in REAL_THREADS else simulated)(name=name, **options)
+
+        stand_in = SimpleNamespace(Lock=nullcontext, Thread=thread, **bound)
+        with runtime.replaced(time=self, threading=stand_in, futures=self), runtime.watching_threads(_raise):
+            yield
+
+
+def _raise(failure):
+    """End the task of a killed process quietly, and fail the simulation on any other error of a thread."""
+    raise failure.error
 
 
 class Thread:

@@ -59,12 +59,13 @@ sync_every = 5
 """
 
 
-def offline() -> dict[str, str]:
-    """The environment of a machine without network."""
+def offline(path: Path | None = None) -> dict[str, str]:
+    """The environment of a machine without network. Modules in ``path`` take precedence over installed ones."""
     proxies = {f"{kind}_proxy": CLOSED for kind in ("http", "https", "all")}
     environment = {k: v for k, v in os.environ.items() if k.lower() not in (*proxies, "no_proxy")}
     offline_flags = dict.fromkeys(("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE"), "1")
-    return {**environment, **proxies, **offline_flags, "PYTHONPATH": str(REPO), "OMP_NUM_THREADS": "1"}
+    python_path = f"{path}{os.pathsep}{REPO}" if path else str(REPO)
+    return {**environment, **proxies, **offline_flags, "PYTHONPATH": python_path, "OMP_NUM_THREADS": "1"}
 
 
 def write_config(folder: Path, corpus: Path, name: str = "trial.toml") -> Path:
@@ -177,7 +178,13 @@ class LocalRun(RunFolder):
     """One `torchtitan-diloco run FILE` (or another command's) in a working directory of its own."""
 
     def __init__(
-        self, cwd: Path, config: Path, *arguments: str, name: str = "trial", command: str = "run"
+        self,
+        cwd: Path,
+        config: Path,
+        *arguments: str,
+        name: str = "trial",
+        command: str = "run",
+        path: Path | None = None,
     ) -> None:
         super().__init__(cwd / "outputs" / name)
         self.began = time.monotonic()
@@ -187,7 +194,7 @@ class LocalRun(RunFolder):
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "torchtitan_diloco", command, str(config), *arguments],
                 cwd=cwd,
-                env=offline(),
+                env=offline(path),
                 stdout=out,
                 stderr=err,
                 start_new_session=True,
@@ -232,9 +239,14 @@ class LocalRun(RunFolder):
 
 @contextlib.contextmanager
 def local_run(
-    cwd: Path, config: Path, *arguments: str, name: str = "trial", command: str = "run"
+    cwd: Path,
+    config: Path,
+    *arguments: str,
+    name: str = "trial",
+    command: str = "run",
+    path: Path | None = None,
 ) -> Iterator[LocalRun]:
-    run = LocalRun(cwd, config, *arguments, name=name, command=command)
+    run = LocalRun(cwd, config, *arguments, name=name, command=command, path=path)
     try:
         yield run
     finally:
@@ -244,7 +256,15 @@ def local_run(
 class HandStarted(RunFolder):
     """One island started directly with torchrun, without the launcher, as on a cluster."""
 
-    def __init__(self, cwd: Path, config: Path, *arguments: str, ranks: int = 1, name: str = "trial") -> None:
+    def __init__(
+        self,
+        cwd: Path,
+        config: Path,
+        *arguments: str,
+        ranks: int = 1,
+        name: str = "trial",
+        path: Path | None = None,
+    ) -> None:
         cwd.mkdir(parents=True, exist_ok=True)
         super().__init__(cwd / "outputs" / name)
         self._output = cwd / f"torchrun-{'-'.join(a for a in arguments if a.isdigit()) or 'x'}.out"
@@ -263,7 +283,7 @@ class HandStarted(RunFolder):
                     *self.target(config, name, arguments),
                 ],
                 cwd=cwd,
-                env=offline(),
+                env=offline(path),
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,

@@ -30,6 +30,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.helpers import fork_server
 from tests.helpers.seeds import SEED
+from torchtitan_diloco import runtime
 from torchtitan_diloco.titan.version import V04
 
 pytest_plugins = ["tests.helpers.tiers", "tests.helpers.progress"]
@@ -107,3 +108,9 @@ def seed_global_generators() -> None:
     random.seed(SEED)
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(SEED)
+
+
+@pytest.fixture(autouse=True)
+def forget_failed_threads() -> None:
+    """Keep the threads of earlier tests from ending a trainer in this process."""
+    runtime.failures.clear()

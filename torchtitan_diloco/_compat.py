@@ -195,6 +195,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "hub.worker_process": ("hub.workers.process",),
     "hub.workers.remote_tensor": ("hub.remote_tensor",),
     "hub.workshop": ("hub.core.backend",),
+    "island.background": ("runtime",),
     "island.curves": ("titan.curves",),
     "island.drain": ("island.lifecycle.drain",),
     "island.layout": ("island.sharding",),

@@ -15,6 +15,7 @@ import os
 import shlex
 import signal
 import sys
+import traceback
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -31,6 +32,7 @@ from torchtitan_diloco.errors import HubRefusal, Rejected, Unanswered, UserError
 from torchtitan_diloco.island.accelerator import UnusableAccelerator, require_allocated_gpus
 from torchtitan_diloco.island.lifecycle.failures import classify_failure
 from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
+from torchtitan_diloco.island.lifecycle.thread_watch import threads_watched
 from torchtitan_diloco.island.lifecycle.watchdog import watched
 from torchtitan_diloco.net.reachability import ADDRESS_FILE, await_lighthouse, moved_address
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
@@ -40,6 +42,7 @@ from torchtitan_diloco.observe.reading import HUB, read_state
 from torchtitan_diloco.observe.stacks import StackWriter
 from torchtitan_diloco.preflight.toolchain import explain_failure
 from torchtitan_diloco.process import LAUNCHER_PID, die_with_parent, quick_imports
+from torchtitan_diloco.runtime import describe_failure
 
 logger = logging.getLogger(__name__)
 
@@ -244,7 +247,11 @@ def train(trainer_config: Any, on_built: Callable[[], None] = lambda: None) -> N
         )
         folder = Path(trainer.config.dump_folder)
         disk = DiskWatch(trainer.trace, folder / trainer.config.checkpoint.folder, left_by_quota)
-        with watched(trainer.drain, limit_s, folder, trainer.trace), disk.running():
+        with (
+            threads_watched(trainer.drain, trainer.trace),
+            watched(trainer.drain, limit_s, folder, trainer.trace),
+            disk.running(),
+        ):
             trainer.train()
     finally:
         trainer.close()
@@ -361,6 +368,10 @@ class IslandProcess:
             return 1
         if lacking := explain_failure(error):
             return self._report(UserError(lacking))
+        if in_thread := describe_failure(error):
+            say("".join(traceback.format_exception(error)))
+            report(error, self._resolved, "thread", f"{in_thread}; see the log", self._folder)
+            return 1
         return 0
 
 

@@ -281,6 +281,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
 
     def train_step(self, data_iterator: Iterator[Batch]) -> None:
         """Take one inner step on the batches of ``data_iterator``, and then exchange whatever is due."""
+        self.drain.raise_failure()
         began = time.monotonic()
         self.trace.step = self.step
         self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, TOKENIZER
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.runtime import follow, report_only
 
 
 class IslandMilestones:
@@ -35,14 +36,13 @@ class IslandMilestones:
 
     def offer(self, checkpoint: Path, marker: CommitMarker) -> None:
         """Keep a committed checkpoint's global state if a milestone is due."""
-        if self._last is not None and self._last.done():
-            self._last.result()
-        self._last = self._thread.submit(self._keep, self._progress(marker.step), checkpoint, marker)
+        kept = self._thread.submit(self._keep, self._progress(marker.step), checkpoint, marker)
+        self._last = follow("milestone", kept, on_failure=report_only)
 
     def wait(self) -> None:
         """Block until no checkpoint is being read."""
         if self._last is not None:
-            self._last.result()
+            wait([self._last])
 
     def _keep(self, step: int, checkpoint: Path, marker: CommitMarker) -> None:
         try:

@@ -35,6 +35,7 @@ from torchtitan_diloco.checkpoint.outer import OuterParts, State
 from torchtitan_diloco.checkpoint.rollbacks import DISCARDED, discarded_checkpoints
 from torchtitan_diloco.errors import NO_ROOM, refused_by_disk, unwritable
 from torchtitan_diloco.paths import files_below
+from torchtitan_diloco.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -136,7 +137,7 @@ class Saving:
         if self._ranks.rank == 0 and save.folder.exists():
             logger.warning("%s was interrupted and will be rewritten", save.folder)
             shutil.rmtree(save.folder, ignore_errors=True)
-        threading.Thread(target=self._watch, args=(save,), daemon=True, name="save-watch").start()
+        start_thread("save-watch", self._watch, save, on_failure=report_only)
         self._ranks.tell(None)  # or rank 0 would take a faster rank's files for those of an interrupted save
 
     def finish(self, save: Save, written: "Future[Any]") -> None:

@@ -36,6 +36,14 @@ from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.net.reachability import host_and_port, needs_hub
 from torchtitan_diloco.net.run_marks import replica_ids
 from torchtitan_diloco.observe.logs import log_to_stderr
+from torchtitan_diloco.observe.summary.stored import LIGHTHOUSE_ALERT
+from torchtitan_diloco.runtime import (
+    ThreadFailure,
+    describe_failure,
+    report_only,
+    start_thread,
+    watching_threads,
+)
 
 if TYPE_CHECKING:
     from torchft.coordination import LighthouseServer
@@ -223,6 +231,8 @@ def serve(
     # At TorchFT's default, "info", it logs every quorum: gigabytes a week.
     os.environ.setdefault("RUST_LOG", "warn")
     with _stop_signals_blocked(), ExitStack() as stack:
+        if keeper:
+            stack.enter_context(_failures_shown(keeper.folder))
         heartbeat = Heartbeat()
         server = _listen(options)
         stack.callback(server.shutdown)
@@ -239,10 +249,24 @@ def serve(
         if alerts is not None and alerts.ping_file:
             from torchtitan_diloco.hub.pings import Pings
 
-            threading.Thread(
-                target=asyncio.run, args=(Pings(alerts).run(),), daemon=True, name="pings"
-            ).start()
+            start_thread("pings", asyncio.run, Pings(alerts).run(), on_failure=report_only)
         signal.sigwait(STOP)
+
+
+@contextmanager
+def _failures_shown(folder: Path) -> Iterator[None]:
+    """Have `status` of the run's ``folder`` show a thread's failure, until the Lighthouse starts again."""
+    file = folder / LIGHTHOUSE_ALERT
+
+    def show(failure: ThreadFailure) -> None:
+        with suppress(OSError):  # the log has the failure too
+            folder.mkdir(parents=True, exist_ok=True)
+            file.write_text(describe_failure(failure.error), errors="replace")
+
+    with suppress(OSError):
+        file.unlink()
+    with watching_threads(show):
+        yield
 
 
 @contextmanager
@@ -261,8 +285,7 @@ def _marks_kept(keeper: MarkKeeper, address: str) -> Iterator[None]:
             with suppress(Resumable):  # the next try gets the same marks
                 keeper.keep(replica_ids(address))
 
-    thread = threading.Thread(target=keep, daemon=True, name="marks")
-    thread.start()
+    thread = start_thread("marks", keep, on_failure=report_only)
     try:
         yield
     finally:

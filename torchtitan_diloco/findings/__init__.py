@@ -4,7 +4,6 @@ Loading has already refused what no machine accepts. The checks here also look a
 `Purpose` says which of their errors prove that a command cannot succeed.
 """
 
-import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import get_args
@@ -15,6 +14,7 @@ from torchtitan_diloco.config.validation.errors import ConfigError
 from torchtitan_diloco.errors import Finding, Severity, UserError
 from torchtitan_diloco.findings import checks
 from torchtitan_diloco.findings.checks import Check, Subject
+from torchtitan_diloco.runtime import report_only, start_thread
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,8 +80,7 @@ def check(
     if limit_s is None:
         collect()
     else:
-        thread = threading.Thread(target=collect, daemon=True, name="findings")
-        thread.start()
+        thread = start_thread("findings", collect, on_failure=report_only)
         thread.join(limit_s)
         if thread.is_alive():
             found.append(

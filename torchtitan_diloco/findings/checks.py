@@ -37,6 +37,9 @@ from torchtitan_diloco.planning.model_size import known_shape, parameter_count
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.network import broken_transport, sites_of
 
+FLEX_HEAD_DIM = 16
+"""The smallest head that PyTorch 2.14 compiles FlexAttention for."""
+
 
 class Subject:
     """The run under test.
@@ -152,6 +155,11 @@ def model_limits(run: Subject) -> Iterator[str]:
     if shape := run.model.shape():
         for view in run.views:
             yield from _errors(shape_problems(view, shape))
+        if 0 < shape.head_dim < FLEX_HEAD_DIM and any(map(is_queued, run.views)):  # CPUs take any size
+            yield Finding(
+                f"model.head_dim: is {shape.head_dim}, but FlexAttention on GPUs needs at least {FLEX_HEAD_DIM}",
+                "raise it, or use fewer heads",
+            )
 
 
 def raw_sources(run: Subject) -> Iterator[str]:

@@ -63,12 +63,15 @@ class HubHealth:
         if self._notice:
             run.requests.notify(self._notice)
         self._closed, self._saving = False, threading.Lock()
+        self.thread_failure = ""
 
     def report(self, running: bool = True) -> HubReport:
         """Return the outcome of the latest ``check``. Does no I/O."""
         now = self._now()
         age_s = None if self._merged_at is None else max(0.0, now - self._merged_at)
         alerts = {kind: text for kind, text in self._alerts.items() if running or kind not in WHILE_RUNNING}
+        if self.thread_failure:  # not in ``check``, whose task may be the one that has failed
+            alerts["thread"] = f"{PREFIX}{self.thread_failure}; see its log, and restart it"
         return HubReport(now, running, alerts, age_s, self._crashes, __version__, self._pauses)
 
     def note_delay(self, seconds: float) -> None:

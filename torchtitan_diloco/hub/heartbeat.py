@@ -8,13 +8,13 @@ import faulthandler
 import os
 import signal
 import struct
-import threading
 import time
 from contextlib import suppress
 
 import psutil
 
 from torchtitan_diloco.hub.core.timeouts import ActiveClock
+from torchtitan_diloco.runtime import report_only, start_thread
 
 PIPE = "TORCHTITAN_DILOCO_SUPERVISOR_FD"
 """Environment variable with the descriptor of the pipe."""
@@ -43,7 +43,7 @@ class Heartbeat:
         if self._pipe >= 0:
             os.set_blocking(self._pipe, False)
             faulthandler.register(SHOW_STACKS)
-            threading.Thread(target=self._beat_outside_loop, daemon=True, name="heartbeat").start()
+            start_thread("heartbeat", self._beat_outside_loop, on_failure=report_only)
 
     async def beat_in_loop(self) -> None:
         """Send the heartbeats from the running event loop, until the task is cancelled."""

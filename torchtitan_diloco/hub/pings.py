@@ -7,6 +7,7 @@ import threading
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.alert_receivers import ping
+from torchtitan_diloco.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -25,8 +26,7 @@ class Pings:
             await asyncio.sleep(self._config.ping_interval_s)
             if sending is None or not sending.is_alive():
                 # Unlike the loop's executor, a daemon thread does not delay the hub's last save.
-                sending = threading.Thread(target=self._send, daemon=True, name="ping")
-                sending.start()
+                sending = start_thread("ping", self._send, on_failure=report_only)
 
     def _send(self) -> None:
         problem = ""

@@ -41,6 +41,7 @@ from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import ThreadFailure, describe_failure
 from torchtitan_diloco.units import duration
 
 logger = logging.getLogger(__name__)
@@ -99,6 +100,11 @@ class Reports:
         service.app.routes.extend(dashboard_routes(read, service.access))
         service.status = self.status
         service.beside += [self._keep_saving, self._follow_spools, self._sample_backlog, self._keep_watching]
+
+    def note_thread_failure(self, failure: ThreadFailure) -> None:
+        """Raise an alert, until the hub restarts, about a thread or task without which it continues."""
+        if not failure.is_essential:
+            self._health.thread_failure = describe_failure(failure.error)
 
     def run(self) -> Run:
         """Combine the reports with the hub's own knowledge of who is alive."""

@@ -31,6 +31,7 @@ from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, st
 from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.tls import check_certificate
+from torchtitan_diloco.runtime import end_training, start_thread, watching_threads
 
 logger = logging.getLogger(__name__)
 
@@ -97,8 +98,8 @@ class HubServer:
             self.reports.add_spool(spool)
             return reader(spool).run()
 
-        service.beside = [reader(spool).run for spool in spools if not is_pattern(spool)]
-        service.beside.append(SpoolFolders(spools, serve_new).run)
+        service.essential += [reader(spool).run for spool in spools if not is_pattern(spool)]
+        service.essential.append(SpoolFolders(spools, serve_new).run)
         self.reports = Reports(service, run_id, name or run_id, folder, spools, relay, cert, alerts)
         self.reports.serve()
         Rollbacks(service, is_relay=relay is not None)
@@ -116,7 +117,8 @@ class HubServer:
     def run(self) -> None:
         """Serve until stopped, and re-raise any fatal error."""
         try:
-            self._server.run(sockets=[self._socket])
+            with watching_threads(self.reports.note_thread_failure):
+                self._server.run(sockets=[self._socket])
             self._socket.hang_up()
             if self._fault is None:
                 self._hub.finish()
@@ -139,9 +141,7 @@ class HubServer:
             raise self._fault
 
     def in_thread(self) -> threading.Thread:
-        thread = threading.Thread(target=self.run, daemon=True, name="hub")
-        thread.start()
-        return thread
+        return start_thread("hub", self.run, on_failure=end_training)
 
     def stop(self) -> None:
         self._server.should_exit = True

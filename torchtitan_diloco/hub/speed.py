@@ -4,7 +4,6 @@ import math
 import os
 import statistics
 import tempfile
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -39,6 +38,7 @@ from torchtitan_diloco.outer.moments import EXP_AVG_SQ
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.outer_factory import build_merger, build_optimizer
+from torchtitan_diloco.runtime import report_only, start_thread
 
 MERGES, MERGES_S = 6, 3.0
 """Most merges that are timed, and the time after which no further one starts."""
@@ -124,8 +124,9 @@ def time_transfers(is_encrypted: bool) -> float:
             )
             for _ in range(STREAMS + 1)
         ]
-        thread = threading.Thread(target=server.run, args=([listening],), daemon=True)
-        thread.start()
+        thread = start_thread(
+            "server", server.run, [listening], on_failure=report_only
+        )  # its clients time out
         try:
             transfer(connections.pop())  # the server starts meanwhile
             began = time.process_time()

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from torchtitan_diloco.config.schema.diloco import MirrorConfig, SyncerConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.runtime import report_only, start_thread
 from torchtitan_diloco.standalone import mirror
 from torchtitan_diloco.units import duration
 
@@ -71,11 +72,9 @@ class Mirrors:
         """Keep the mirrors running within this context. They also end if this process is killed."""
         stop = threading.Event()
         threads = [
-            threading.Thread(target=_supervise, args=(entry, spool, stop), daemon=True, name="mirror")
+            start_thread("mirror", _supervise, entry, spool, stop, on_failure=report_only)
             for entry, spool in self._mirrors
         ]
-        for thread in threads:
-            thread.start()
         try:
             yield
         finally:
@@ -103,7 +102,7 @@ def _supervise(entry: MirrorConfig, spool: Path, stop: threading.Event) -> None:
             last, problem = "", f"ended with exit code {_run(command, stop)}; starting it again"
         except BlockingIOError:
             is_failure, problem = False, f"waits until the other mirror of {spool} ends"
-        except (OSError, mirror.UsageError) as error:
+        except Exception as error:  # noqa: BLE001 - a site waits for this mirror, so try again
             problem = f"cannot start: {error}"
         if problem != last and not stop.is_set():
             logger.warning("the mirror of %s %s", entry.remote, problem)

@@ -7,7 +7,6 @@ from functools import partial
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from torchtitan_diloco.island.background import in_background
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.rank_pool import RankPool
 from torchtitan_diloco.island.routing import Shards
@@ -15,6 +14,7 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
 from torchtitan_diloco.outer.sharded import Extent, Handle, ShardedTensor
+from torchtitan_diloco.runtime import in_background
 
 Gather = Callable[[], Concatenated]
 """Returns a captured fragment's flat values. Rank 0 calls it exactly once, at once or in a job."""

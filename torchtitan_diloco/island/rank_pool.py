@@ -18,10 +18,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from torchtitan_diloco.island.background import in_background
 from torchtitan_diloco.island.group import GATEWAY, Channel
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.sharded import Buffer, Call, Handle, ShardedTensor
+from torchtitan_diloco.runtime import end_training, in_background, start_thread
 
 TIMEOUT = timedelta(days=20)  # ranks are idle between slots; the watchdog and torchrun detect a lost rank
 REQUESTS, UNUSED, FIRST_FREE_TAG = range(3)
@@ -51,8 +51,7 @@ class RankPool:
         self._sending = [threading.Lock() for _ in range(self.size)]
         self.itself = self.share(self)
         """As an argument of ``run``, this stands for each rank's pool."""
-        self._server = threading.Thread(target=self._serve, daemon=True, name="rank-pool")
-        self._server.start()
+        self._server = start_thread("rank-pool", self._serve, on_failure=self._fail)
         atexit.register(self.close)
 
     # ---- on all ranks ----------------------------------------------------------------------------------------------
@@ -81,11 +80,19 @@ class RankPool:
 
     def close(self) -> None:
         """End all waits. A thread that returned from gloo during interpreter shutdown would abort the process."""
+        self._disconnect()
+        self._server.join(1.0)
+
+    def _fail(self, error: BaseException) -> None:
+        """End rank 0's wait for this rank. This rank's training thread may be in a collective, and cannot do that."""
+        end_training(error)
+        self._disconnect()
+
+    def _disconnect(self) -> None:
         with suppress(RuntimeError):  # a timeout makes gloo close all connections of the group
             self.channel(UNUSED).receive(torch.empty(1), int(self.rank == GATEWAY)).wait(
                 timedelta(milliseconds=1)
             )
-        self._server.join(1.0)
 
     # ---- on rank 0, from any thread --------------------------------------------------------------------------------
 
@@ -142,12 +149,14 @@ class RankPool:
     # ---- serving ---------------------------------------------------------------------------------------------------
 
     def _serve(self) -> None:
-        with suppress(RuntimeError):  # the pool is closed, or rank 0 has exited
-            while self.rank != GATEWAY:
+        while self.rank != GATEWAY:
+            try:
                 tag, dropped, call = self._receive(GATEWAY, REQUESTS)
-                for key in dropped:
-                    self._values.pop(key, None)
-                in_background(self._execute, tag, call)
+            except RuntimeError:  # the pool is closed, or rank 0 has exited
+                return
+            for key in dropped:
+                self._values.pop(key, None)
+            start_thread("rank-call", self._execute, tag, call, on_failure=self._fail)
 
     def _execute(self, tag: int, call: bytes) -> None:
         try:
@@ -155,7 +164,8 @@ class RankPool:
             self._send((function(*_map(self._resolve, arguments)), []), GATEWAY, tag)
         except Exception as error:  # noqa: BLE001 - raised on rank 0
             error.add_note(f"on rank {self.rank}: {traceback.format_exc()}")
-            self._send((None, [_picklable(error)]), GATEWAY, tag)
+            with suppress(RuntimeError):  # as in ``_serve``
+                self._send((None, [_picklable(error)]), GATEWAY, tag)
 
     def _resolve(self, argument: Any) -> Any:
         with self._stored:

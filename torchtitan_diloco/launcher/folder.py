@@ -19,6 +19,7 @@ from typing import Any
 from torchtitan_diloco import __version__
 from torchtitan_diloco.durable import lock_file, write_whole
 from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.net.torchft_support import torchft_version
 from torchtitan_diloco.observe.reading import read_island, read_state, run_events
 from torchtitan_diloco.observe.summary.stored import island_folders
 
@@ -271,7 +272,8 @@ def run_record(
         "versions": {
             "python": platform.python_version(),
             "torchtitan_diloco": __version__,  # an editable installation's metadata may be out of date
-            **{package: _version(package) for package in ("torch", "torchtitan", "torchft")},
+            **{package: _version(package) for package in ("torch", "torchtitan")},
+            "torchft": torchft_version(),
         },
         "digests": {
             "config": hashlib.sha256(config_text.encode()).hexdigest(),

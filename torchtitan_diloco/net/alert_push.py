@@ -21,6 +21,7 @@ from torchtitan_diloco.net.alert_receivers import Event, Message, Receiver, plai
 from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.alerts import KINDS, OF_THE_RESULT, Alert, find_alerts
 from torchtitan_diloco.observe.views.states import is_finished, state_of
+from torchtitan_diloco.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -86,11 +87,8 @@ class AlertPush:
         if warning := ignore_warning(config):
             warn(warning)
         self._threads = [
-            threading.Thread(target=self._deliver, args=item, daemon=True, name="alerts")
-            for item in receivers.items()
+            start_thread("alerts", self._deliver, *item, on_failure=report_only) for item in receivers.items()
         ]
-        for thread in self._threads:
-            thread.start()
 
     def observe(self, run: Run, others: Sequence[Alert] = ()) -> None:
         """Queue a message for each change since the last call. ``others`` are alerts that ``run`` does not show."""

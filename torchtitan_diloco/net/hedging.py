@@ -2,12 +2,12 @@
 
 import contextlib
 import queue
-import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Generic, TypeVar
 
 from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.runtime import in_background
 
 LINES = 4
 AFTER_S = 0.15
@@ -45,8 +45,7 @@ class Hedge(Generic[Line]):
         asked = attempts = 0
         while True:
             if line is not None:
-                words = (question, line, answers)
-                threading.Thread(target=self._once, args=words, daemon=True, name="hedge").start()
+                in_background(self._once, question, line, name="hedge").add_done_callback(answers.put)
                 asked += 1
                 attempts += 1
             line = None
@@ -60,13 +59,8 @@ class Hedge(Generic[Line]):
             if not isinstance(answer.exception(), Unreachable) or not asked:
                 return answer.result()
 
-    def _once(
-        self, question: Callable[[Line], Answer], line: Line, answers: "queue.SimpleQueue[Future[Answer]]"
-    ) -> None:
-        answer: Future[Answer] = Future()
+    def _once(self, question: Callable[[Line], Answer], line: Line) -> Answer:
         try:
-            answer.set_result(question(line))
-        except Exception as error:  # noqa: BLE001 - raised in the caller
-            answer.set_exception(error)
-        self._idle.put(line)
-        answers.put(answer)
+            return question(line)
+        finally:
+            self._idle.put(line)

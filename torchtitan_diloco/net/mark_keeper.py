@@ -18,6 +18,7 @@ class MarkKeeper:
     """Owns the file in a run's ``folder``, which has one replica id a line. A disk error never stops the Lighthouse."""
 
     def __init__(self, folder: Path) -> None:
+        self.folder = folder
         self._path = folder / FILE
         self._kept: list[str] = []
         self._has_warned = False

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import threading
 import time
 from contextlib import closing, suppress
 from functools import partial
@@ -36,6 +35,7 @@ from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.summary.model import IslandReport
 from torchtitan_diloco.observe.wandb_run import RUN_ID
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -129,6 +129,5 @@ def report_failure(
             logger.info("the hub was not told why this island has ended: %s", error)
 
     if has_hub(config.transport):
-        thread = threading.Thread(target=send, daemon=True, name="hub-report")  # a file system may hang
-        thread.start()
+        thread = start_thread("hub-report", send, on_failure=report_only)  # a file system may hang
         thread.join(FAILURE_S)

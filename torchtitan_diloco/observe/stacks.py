@@ -8,6 +8,8 @@ import time
 import traceback
 from pathlib import Path
 
+from torchtitan_diloco.runtime import report_only, start_thread
+
 logger = logging.getLogger(__name__)
 
 REQUEST = "dump"
@@ -39,7 +41,7 @@ class StackWriter:
         self._seen = self._touched()
 
     def start(self) -> None:
-        threading.Thread(target=self._watch, daemon=True, name="stacks").start()
+        start_thread("stacks", self._watch, on_failure=report_only)
 
     def _watch(self) -> None:
         while True:

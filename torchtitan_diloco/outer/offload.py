@@ -7,7 +7,7 @@ import logging
 import os
 import shutil
 import tempfile
-import threading
+import time
 import weakref
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,9 @@ def mapped_copy(tensor: torch.Tensor, folder: Path) -> torch.Tensor:
 
 def _close_later(file: IO[bytes]) -> None:
     """Outlast the mapping: the last close frees the file's blocks, which is too slow for the hub's event loop."""
-    timer = threading.Timer(1.0, file.close)
-    timer.daemon = True
-    timer.start()
+
+    def close() -> None:
+        time.sleep(1.0)
+        file.close()
+
+    start_thread("close-file", close, on_failure=report_only)

@@ -1,7 +1,6 @@
 """Gloo transport checks: the Lighthouse, this island's address, and connections to and from each configured peer."""
 
 import socket
-import threading
 import time
 from dataclasses import dataclass, replace
 
@@ -13,6 +12,7 @@ from torchtitan_diloco.net.reachability import host_and_port, moved_address
 from torchtitan_diloco.preflight.connections import Place, connect, ephemeral, why, written
 from torchtitan_diloco.preflight.pair import PURPOSES, ProbeListener, UnexpectedPeer, greet
 from torchtitan_diloco.preflight.rows import Probe, Row, look
+from torchtitan_diloco.runtime import in_background
 
 AGAIN_S = 0.25
 PAGE, MARK = 4096, b"torchft"
@@ -168,31 +168,27 @@ def _outward(peer: Peer, place: Place, listener: ProbeListener, config: RunConfi
 
 def _data_ports(who: str, host: str, reply: dict[str, object], run: str, me: int, until: float) -> list[Row]:
     """Test the peer's ephemeral ports, concurrently because each may time out."""
-    ports, rows = reply.get("ports"), {}
+    ports = reply.get("ports")
     if not isinstance(ports, dict):
         return []
 
-    def check_port(purpose: str, port: int) -> None:
+    def check_port(purpose: str, port: int) -> Row:
         place = (host, port)
         remedy = (
             f"open TCP to ports {reply.get('range')} of {host}, outbound here and inbound there, {OR_HUB}"
         )
         try:
             greet(place, run, me, until)
-            rows[purpose] = Row(f"{who}: {purpose}", "out", written(place), "ok", "its preflight answers")
+            return Row(f"{who}: {purpose}", "out", written(place), "ok", "its preflight answers")
         except (OSError, UnexpectedPeer) as error:
-            rows[purpose] = Row(f"{who}: {purpose}", "out", written(place), "fail", why(error), remedy)
+            return Row(f"{who}: {purpose}", "out", written(place), "fail", why(error), remedy)
 
-    threads = [
-        threading.Thread(target=check_port, args=(purpose, int(ports[purpose])), daemon=True)
+    checks = [
+        in_background(check_port, purpose, int(ports[purpose]))
         for purpose in PURPOSES[1:]
         if purpose in ports
     ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    return [rows[purpose] for purpose in PURPOSES[1:] if purpose in rows]
+    return [check.result() for check in checks]
 
 
 def _greet_with_retry(place: Place, run: str, me: int, until: float) -> dict[str, object]:

@@ -14,6 +14,7 @@ from typing import Any
 
 from torchtitan_diloco.listening import bind
 from torchtitan_diloco.preflight.connections import ANSWER_S, Place, connect, ephemeral
+from torchtitan_diloco.runtime import report_only, start_thread
 
 PURPOSES = ("messages", "store", "gloo pair")
 LINE_LIMIT = 4096  # bytes
@@ -39,7 +40,7 @@ class ProbeListener:
         self._sockets = {purpose: bind(host, port if purpose == "messages" else 0) for purpose in PURPOSES}
         self.ports = {purpose: sock.getsockname()[1] for purpose, sock in self._sockets.items()}
         for purpose, sock in self._sockets.items():
-            threading.Thread(target=self._accept, args=(purpose, sock), daemon=True).start()
+            start_thread("accept", self._accept, purpose, sock, on_failure=report_only)
 
     def close(self) -> None:
         self._closed = True
@@ -66,7 +67,7 @@ class ProbeListener:
                 sock, _ = listener.accept()
             except OSError:
                 return
-            threading.Thread(target=self._answer, args=(purpose, sock), daemon=True).start()
+            start_thread("answer", self._answer, purpose, sock, on_failure=report_only)
 
     def _answer(self, purpose: str, sock: socket.socket) -> None:
         sock.settimeout(ANSWER_S)

@@ -1,13 +1,14 @@
 """Preflight result rows, and the probes that produce them concurrently under a deadline."""
 
 import subprocess
-import threading
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import wait
 from dataclasses import dataclass
 from typing import Literal
 
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.runtime import in_background
 
 Outcome = Literal["ok", "warn", "fail"]
 Way = Literal["out", "in", "here"]
@@ -59,31 +60,21 @@ class Probe:
 def look(probes: Sequence[Probe], until: float, began: float | None = None) -> list[Row]:
     """Run the probes concurrently and return their rows in order. A probe that misses the deadline fails."""
     began = time.monotonic() if began is None else began
-    found: dict[int, list[Row]] = {}
-    defects: list[BaseException] = []
 
-    def run(number: int, probe: Probe) -> None:
+    def run(probe: Probe) -> list[Row]:
         try:
-            found[number] = probe.look(until)
+            return probe.look(until)
         except UserError as error:
-            found[number] = [probe.row_of("fail", Finding.of(error))]
-        except BaseException as error:  # noqa: BLE001 - raised below
-            defects.append(error)
+            return [probe.row_of("fail", Finding.of(error))]
 
-    # Use daemon threads: an unresponsive DNS server can block one long past the deadline.
-    threads = [
-        threading.Thread(target=run, args=(number, probe), daemon=True, name=f"probe-{probe.name}")
-        for number, probe in enumerate(probes)
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(0.0, until - time.monotonic()))
-    if defects:
-        raise defects[0]
+    # Not a pool: an unresponsive DNS server can block a thread long past the deadline.
+    futures = [in_background(run, probe, name=f"probe-{probe.name}") for probe in probes]
+    wait(futures, max(0.0, until - time.monotonic()))
     late = f"no answer within {until - began:.0f} s"
-    rows = (found.get(number, [probe.row("fail", late)]) for number, probe in enumerate(probes))
-    return [row for each in rows for row in each]
+    rows = []
+    for probe, future in zip(probes, futures, strict=True):
+        rows += future.result() if future.done() else [probe.row("fail", late)]
+    return rows
 
 
 def output_of(command: Sequence[str]) -> str:

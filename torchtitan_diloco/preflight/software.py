@@ -15,6 +15,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.net.reachability import needs_lighthouse
+from torchtitan_diloco.net.torchft_support import interface_problem
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.toolchain import INSTALL_TRITON
 from torchtitan_diloco.sites.install import install_command, torch_index
@@ -22,16 +23,19 @@ from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.titan.version import pair_problem, untested_note
 
 INSPECT = """
-import importlib.metadata, importlib.util, json, platform, runpy
+import importlib.metadata, importlib.util, json, pathlib, platform, re, runpy
 names = ("torch", "triton", "torchtitan", "torchft", "torchtitan_diloco")
 there = {name: importlib.util.find_spec(name) for name in names}
 torch = there["torch"] and there["torch"].submodule_search_locations[0]
 said = runpy.run_path(torch + "/version.py") if torch else {}
+groups = there["torchft"] and pathlib.Path(there["torchft"].submodule_search_locations[0], "process_group.py")
+source = groups.read_text("utf-8") if groups and groups.exists() else ""
 print(json.dumps({
     "machine": platform.machine(),
     "missing": [name for name, found in there.items() if found is None],
     "torch": str(said.get("__version__", "")),
     "torchtitan": next((each.version for each in importlib.metadata.distributions(name="torchtitan")), ""),
+    "torchft_methods": groups and re.findall(r"def (\\w*configure\\w*)[(]", source),
     "cuda": said.get("cuda"),
     "hip": said.get("hip"),
 }))
@@ -80,12 +84,15 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
         remedy = BUILD
         if missing == ["torchft"]:
             remedy = (
-                'use transport.kind = "hub" or "spool", which do not need TorchFT, or build TorchFT there '
+                'use transport.kind = "hub" or "spool", which do not need TorchFT, or build TorchFT 0.2.0 there '
                 "(docs/guides/slurm.md#install-on-a-cluster)"
             )
         elif missing == ["triton"]:
             remedy = INSTALL_TRITON
         rows.append(probe.row("fail", f"it lacks {', '.join(missing)}", remedy))
+    methods = found.get("torchft_methods")
+    if config.semi_sync.traits.per_step and methods is not None and (problem := interface_problem(methods)):
+        rows.append(probe.row_of("fail", problem))
     if found["torch"]:
         rows += _build_rows(probe, found, profile)
     rows = rows or [probe.row("ok", f"PyTorch {found['torch']} for {site.accelerator}, {site.arch}")]

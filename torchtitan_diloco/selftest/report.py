@@ -9,6 +9,7 @@ from importlib import metadata
 from typing import Any
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.net.torchft_support import torchft_version
 from torchtitan_diloco.selftest.checks import CHECKS, Skipped, Suite
 from torchtitan_diloco.selftest.trial import CheckFailed
 
@@ -32,11 +33,12 @@ def versions(timeout_s: float) -> dict[str, str]:
         "python": platform.python_version(),
         "platform": platform.platform(),
     }
-    for package in ("torch", "torchtitan", "torchft"):
+    for package in ("torch", "torchtitan"):
         try:
             found[package] = metadata.version(package)
         except metadata.PackageNotFoundError:
             found[package] = "not installed"
+    found["torchft"] = torchft_version() or "not installed"
     try:
         asked = subprocess.run(
             [sys.executable, "-c", _ASK_TORCH], capture_output=True, timeout=timeout_s, check=True

@@ -5,10 +5,10 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from torchtitan_diloco.exchange.transport import Waiting
-from torchtitan_diloco.island.background import in_background as in_background
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.runtime import in_background as in_background
 from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
@@ -34,7 +34,8 @@ def wait_for(
     Args:
         group: The island's ranks.
         trace: Gets a `waiting` event every ``REPORT_S`` seconds.
-        drain: This rank's request to stop. It does not end the wait; ``on_drain`` must make ``poll`` do that.
+        drain: This rank's request to stop. It does not end the wait; ``on_drain`` must make ``poll`` do that. The failure
+            of an essential thread on the gateway does.
         poll: Called on the gateway. Must block for less than a second and return a small value. Its exceptions are raised on
             every rank.
         waiting: Called on the gateway to describe the wait.
@@ -46,6 +47,7 @@ def wait_for(
         message: tuple[str, Any] | None = None
         if group.is_gateway:
             try:
+                drain.raise_failure()
                 value = poll()
                 message = ("more", None) if value is None else ("done", value)
             except Exception as error:  # noqa: BLE001 - every rank must learn of it, or the others wait for ever

@@ -60,10 +60,12 @@ def pump(source: socket.socket, sink: socket.socket) -> None:
             for data in iter(lambda: source.recv(CHUNK_BYTES), b""):
                 sink.sendall(data)
         sink.shutdown(socket.SHUT_WR)
-    except OSError:
-        for side in (source, sink):
+    except BaseException as error:
+        for side in (source, sink):  # ends the other direction too
             with contextlib.suppress(OSError):
                 side.shutdown(socket.SHUT_RDWR)
+        if not isinstance(error, OSError):
+            raise
 
 
 def _splice(source: socket.socket, sink: socket.socket) -> None:

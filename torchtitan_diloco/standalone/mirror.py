@@ -608,9 +608,11 @@ def _stop(number: int, _frame: object) -> None:
 
 
 def _stop_at_eof() -> None:
-    while os.read(0, 4096):
-        pass
-    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+    try:
+        while os.read(0, 4096):
+            pass
+    finally:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
 
 def _stop_on_signals() -> List[int]:

@@ -39,6 +39,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.rollback_requests import run_folder_of
 from torchtitan_diloco.outer.rollback import Rollback
+from torchtitan_diloco.runtime import follow, report_only
 from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
 from torchtitan_diloco.titan.model_check import check_resume
 from torchtitan_diloco.titan.tensors import model_parameters
@@ -233,7 +234,8 @@ class IslandCheckpointManager(WarmStart):
         written: Any = dcp.async_save(
             state_dict, storage_writer=writer, process_group=self.pg, async_stager=self.stager
         )
-        return self._finisher.submit(self._saving.finish, save, written)
+        finished = self._finisher.submit(self._saving.finish, save, written)
+        return follow("checkpoint", finished, on_failure=report_only)  # the next save raises the error
 
     def _purge_stale_checkpoints(self, **_: Any) -> None:
         """Defer pruning, since a save in progress may still fail."""

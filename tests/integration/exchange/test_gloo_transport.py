@@ -25,6 +25,7 @@ from torchtitan_diloco.outer.merge.weighted_mean import Merged, Weight, mean
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
+from torchtitan_diloco.runtime import describe_failure
 
 SIZE = 1000
 FRAGMENTS = whole_model([TensorSpec("w", (SIZE,), torch.float32)])
@@ -291,8 +292,11 @@ def test_a_fault_in_the_exchange_ends_training_instead_of_leaving_it_waiting(
     a.transport._slots._protocol.merge = fault  # type: ignore[assignment]
     a.offer(1.0)
     b.offer(2.0)
-    with pytest.raises(RuntimeError, match="the exchange thread has ended: of a merge rule"):
+    with pytest.raises(ZeroDivisionError) as raised:
         a.settle()
+    assert (
+        describe_failure(raised.value) == 'thread "exchange" has failed (ZeroDivisionError: of a merge rule)'
+    )
     leave(a, b, reason="failure")
 
 

@@ -23,6 +23,7 @@ from torchtitan_diloco.hub import reports
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.hub.spool_folders import SpoolFolders
 from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
 from torchtitan_diloco.net.inbox import Inbox, Status
@@ -101,6 +102,31 @@ def test_reports_reach_readers_and_survive_a_hub_restart(tmp_path, kind, capsys,
     (sample,) = metrics["diloco_island_sent_bytes"]
     assert (sample.labels, sample.value) == ({"run": "run", "island": "0", "site": 'a"\nb'}, 2000)
     assert "the-token" not in caplog.text + "".join(path.read_text() for path in tmp_path.rglob("*.json"))
+
+
+@pytest.mark.parametrize("task", ["_keep_saving", "_sample_backlog"])
+def test_the_hub_serves_on_and_raises_an_alert_if_a_monitoring_task_fails(
+    tmp_path, monkeypatch, capsys, task
+):
+    async def broken(self):
+        raise KeyError("lost")
+
+    monkeypatch.setattr(reports.Reports, task, broken)
+    with running_hub(tmp_path) as hub:
+        start_reporter(tmp_path, hub.url, EventLog().start().join().train(25)).close()
+        dispatch(["status", hub.url, "--json", "--token-file", str(tmp_path / "reader")])
+    shown = capsys.readouterr().out
+    assert "has failed (KeyError: 'lost'); see its log, and restart it" in shown
+    assert json.loads(shown)["islands"][0]["step"] == 25
+
+
+def test_the_hub_stops_if_a_task_fails_that_islands_wait_for(tmp_path, monkeypatch):
+    async def broken(self):
+        raise KeyError("lost")
+
+    monkeypatch.setattr(SpoolFolders, "run", broken)
+    with pytest.raises(KeyError, match="lost"):
+        HubServer("127.0.0.1", 0, "run", Timeouts(), tmp_path).run()
 
 
 def test_a_restarted_hub_does_not_present_a_stored_report_as_current(tmp_path):

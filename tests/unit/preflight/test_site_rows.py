@@ -214,6 +214,25 @@ def test_python_for_another_processor_and_a_site_without_torchft(
     assert lacking.outcome == "fail" and "lacks torchft" in lacking.seen and '"hub"' in lacking.remedy
 
 
+@pytest.mark.parametrize("method, outcome", [("sync", "fail"), ("diloco", "ok")])
+def test_an_unknown_torchft_fails_only_the_method_that_uses_its_process_group(
+    rows: Callable[..., dict[str, Row]],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    method: str,
+    outcome: str,
+) -> None:
+    options = ("--transport.kind", "gloo", "--semi_sync.method", method)
+    assert rows(*options)["Python"].outcome == "ok"
+    package = tmp_path / "python" / "torchft"
+    package.mkdir(parents=True)
+    (package / "__init__.py").touch()
+    (package / "process_group.py").write_text("class ProcessGroup:\n    def rebuild(self): ...\n")
+    monkeypatch.setenv("PYTHONPATH", str(package.parent), prepend=os.pathsep)
+    row = rows(*options)["Python"]
+    assert row.outcome == outcome and ("torchft==0.2.0" in row.remedy) == (outcome == "fail")
+
+
 def test_where_jobs_reach_login_nodes_only_the_forwarder_is_named(
     rows: Callable[..., dict[str, Row]],
 ) -> None:

@@ -100,6 +100,15 @@ def test_validate_refuses(file: Path, options: str, message: str, capsys: pytest
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("head_dim, nodes, is_warned", [(8, 1, True), (16, 1, False), (8, 0, False)])
+def test_validate_warns_of_a_head_too_small_for_gpus(
+    file: Path, head_dim: int, nodes: int, is_warned: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    slurm = ["--slurm.nodes=1"] * nodes
+    assert cli.dispatch(["validate", str(file), f"--model.head_dim={head_dim}", *slurm]) == 0
+    assert ("FlexAttention on GPUs needs at least 16" in "".join(capsys.readouterr())) == is_warned
+
+
 def test_a_model_from_the_users_module_validates_trains_and_evaluates(tmp_path: Path) -> None:
     run = held_out_run.write_run(tmp_path / "run")
     file = run / "config.toml"

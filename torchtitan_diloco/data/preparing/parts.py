@@ -9,7 +9,6 @@ import json
 import multiprocessing
 import os
 import shutil
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
@@ -27,6 +26,7 @@ from torchtitan_diloco.data.preparing.encoding import Encoder
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.packing import Continuation, Tokens
 from torchtitan_diloco.durable import sync
+from torchtitan_diloco.runtime import report_only, start_thread
 
 _BATCH_CHARACTERS = 1 << 18  # the library keeps some hundred bytes per token of a batch
 _LAYOUT_VERSION = 2
@@ -192,7 +192,7 @@ def _start_worker(recipe: Recipe) -> None:
     tokenizer.no_truncation()
     tokenizer.encode_special_tokens = recipe.splits_special_tokens
     _worker = recipe, Encoder(tokenizer, recipe.prefix, recipe.suffix, recipe.dtype)
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    start_thread("parent-watch", _end_with_parent, on_failure=report_only)
 
 
 def _end_with_parent() -> None:

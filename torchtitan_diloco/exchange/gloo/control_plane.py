@@ -44,7 +44,7 @@ from torchtitan_diloco.outer.amendments import NEWER, amended
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import UPGRADE
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
 
 logger = logging.getLogger(__name__)
 
@@ -119,10 +119,8 @@ class ControlServer:
             timeout_keep_alive=int(1.5 * IDLE_S),
         )
         self._server = uvicorn.Server(config)
-        self._thread = threading.Thread(
-            target=self._server.run, kwargs={"sockets": [sock]}, daemon=True, name="control"
-        )
-        self._thread.start()
+        on_failure = end_training_unless(lambda: self._server.should_exit)
+        self._thread = start_thread("control", self._server.run, [sock], on_failure=on_failure)
         self._sock = sock
 
     def publish(self, state: OuterState) -> None:
@@ -257,13 +255,14 @@ class Outbox:
         self._run_id = run_id
         self._timeout_s = timeout_s
         self._queues: dict[Member, queue.Queue[tuple[str, Message] | None]] = {}
+        self._is_closed = False
 
     def send(self, to: Member, url: str, message: Message) -> None:
         if to not in self._queues:
             self._queues[to] = queue.Queue()
+            on_failure = end_training_unless(lambda: self._is_closed)
             for _ in range(LINES):
-                name = f"to-island-{to.island}"
-                threading.Thread(target=self._run, args=(to,), daemon=True, name=name).start()
+                start_thread(f"to-island-{to.island}", self._run, to, on_failure=on_failure)
         self._queues[to].put((url, message))
 
     def _run(self, to: Member) -> None:
@@ -296,6 +295,7 @@ class Outbox:
         return True
 
     def close(self) -> None:
+        self._is_closed = True
         for waiting in list(self._queues.values()):
             for _ in range(LINES):
                 waiting.put(None)

@@ -1,4 +1,4 @@
-"""Data plane: exchange the payloads of an attempt over TorchFT's reconfigurable gloo process group."""
+"""Data plane: exchange the payloads of an attempt over gloo process groups."""
 
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -19,7 +19,7 @@ from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import threading
+from torchtitan_diloco.runtime import in_background, report_only, start_thread, threading, time
 
 CHUNK = 1 << 20  # bytes per message: small enough to rate-limit, large enough for negligible overhead
 SMALL = 16 << 10  # bytes; a part is not cut into smaller messages so that every stream gets ``MESSAGES``
@@ -85,24 +85,30 @@ def _end(groups: list[Any]) -> None:
         group.links.cut()
 
 
+def _end_soon(groups: list[Any]) -> None:
+    time.sleep(CUT_S)
+    _end(groups)
+
+
+def _start(name: str, call: Callable[..., None], *arguments: Any) -> Future[None]:
+    """Call gloo in the background. The error of a broken connection may never be read, and must not hold the buffers."""
+
+    def release(done: Future[None]) -> None:
+        if isinstance(error := done.exception(), RuntimeError):
+            drop_tracebacks(error)
+
+    future = in_background(call, *arguments, name=name)
+    future.add_done_callback(release)
+    return future
+
+
 def _watched(move: Callable[[], None], groups: list[Any]) -> None:
     """Call ``move``, which waits for messages of the groups, and raise RuntimeError soon after one of their connections ends.
 
     Gloo (torch 2.14.1) never wakes the waiter of a message that it was about to send. That thread runs until its
     time-out.
     """
-    moved: Future[None] = Future()
-
-    def run() -> None:
-        try:
-            move()
-            moved.set_result(None)
-        except RuntimeError as error:
-            moved.set_exception(drop_tracebacks(error))
-        except BaseException as error:  # noqa: BLE001 - raised below
-            moved.set_exception(error)
-
-    threading.Thread(target=run, daemon=True, name="messages").start()
+    moved = _start("messages", move)
     lost = False
     while not wait([moved], LOOK_S).done:
         if lost:
@@ -205,27 +211,17 @@ class GlooDataPlane:
         """Create groups concurrently; in sequence, each would add ten round trips."""
         groups = [self._group_class(timeout=self._timeout) for _ in range(self._streams)]
         self._under_way[bulk.attempt] = groups
-        errors: list[RuntimeError] = []
 
-        def configure(stream: int) -> None:
-            try:
-                groups[stream].configure(
-                    f"{prefix}/{stream}", f"island_{me.island}", bulk.members.index(me), len(bulk.members)
-                )
-            except RuntimeError as error:
-                errors.append(drop_tracebacks(error))
+        def connect(stream: int) -> None:
+            groups[stream].configure(
+                f"{prefix}/{stream}", f"island_{me.island}", bulk.members.index(me), len(bulk.members)
+            )
 
         # Not a pool: the end of the program would wait for its threads, and a frozen peer for the whole time-out.
-        threads = [
-            threading.Thread(target=configure, args=(stream,), daemon=True, name=f"stream-{stream}")
-            for stream in range(self._streams)
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        if errors:
-            raise errors[0]
+        streams = [_start(f"stream-{stream}", connect, stream) for stream in range(self._streams)]
+        wait(streams)
+        for stream in streams:
+            stream.result()
         return groups
 
     def _cut(self, part: torch.Tensor) -> list[torch.Tensor]:
@@ -292,9 +288,7 @@ class GlooDataPlane:
             self._abandoned.add(attempt)
             groups = self._under_way.get(attempt)
         if groups is not None:
-            timer = threading.Timer(CUT_S, _end, [groups])
-            timer.daemon = True
-            timer.start()
+            start_thread("cut", _end_soon, groups, on_failure=report_only)
 
     def interrupt(self) -> None:
         """Abort all transfers immediately."""

@@ -19,9 +19,11 @@ from torchft.manager import Manager
 from torchft.process_group import ManagedProcessGroup, ProcessGroupGloo, create_store_client
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Cost, Lockstep, first_line
 from torchtitan_diloco.exchange.gloo.process_group import group_on
 from torchtitan_diloco.listening import bracketed
+from torchtitan_diloco.net.torchft_support import unknown_interface
 from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
@@ -56,12 +58,19 @@ class GroupSpec:
         return tuple(rank // self.group_size for rank in self.ranks)
 
 
+def _connect(group: Any, prefix: str, spec: GroupSpec) -> None:
+    """Connect one of TorchFT's groups through the store at ``prefix``, by the steps that both interfaces end in."""
+    group.abort(errored=False)
+    group._pg = group._create_pg(create_store_client(prefix, group._timeout), spec.rank, spec.size)
+
+
 class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
     """Records the group that the Manager requests, and creates it in ``connect`` once members are known to be compatible.
 
     Connecting to a member with fewer ranks would block for the whole timeout.
 
-    Every rank has one. The Manager's quorum thread calls ``configure`` while the training thread waits in ``ask``.
+    Every rank has one. The Manager's quorum thread calls ``configure``, or ``reconfigure`` in TorchFT's nightly builds,
+    while the training thread waits in ``ask``.
 
     Args:
         listen: Address on this rank's node to which its counterparts connect.
@@ -76,6 +85,8 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         self.device_group = device_group
         self._devices_connected = False
         self._prefix = ""
+        self.quorum: Any = None
+        """The Manager's latest quorum, for ``reconfigure``."""
 
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, quorum_id: int | None = None,
@@ -92,6 +103,33 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         if not is_same_group:
             self.hang_up()
         self.wanted = wanted
+
+    def get_reconfigure_handle(self) -> str:
+        """Return no handle. TorchFT's own would open a store on all interfaces, and advertise it by host name."""
+        return ""
+
+    def reconfigure(self, opts: Any) -> Any:
+        """Call ``configure`` as TorchFT 0.2.0 does, so that islands of both versions meet.
+
+        The handles in ``opts`` cannot name the members, because a Lighthouse or an island of 0.2.0 leaves them empty.
+        """
+        quorum = self.quorum
+        islands = [int(replica.partition(":")[0].removeprefix("island_")) for replica in quorum.replica_ids]
+        rank, ranks = self._place
+        self.configure(
+            f"{quorum.store_address}/torchft/{quorum.quorum_id}/{rank}", self._name, quorum.replica_rank,
+            len(islands), quorum.quorum_id, rank, ranks, [island * ranks + rank for island in islands],
+        )  # fmt: skip
+        done: torch.futures.Future[None] = torch.futures.Future()
+        done.set_result(None)
+        return done
+
+    def set_rank_info(
+        self, replica_id: str, group_rank: int, group_world_size: int, global_rank: int | None = None
+    ) -> None:
+        """Record this rank's place in its island. A Manager that calls ``reconfigure`` calls this first."""
+        self._name = replica_id
+        self._place = group_rank, group_world_size
 
     def _create_pg(self, store: dist.Store, rank: int, world_size: int) -> dist.ProcessGroup:
         return group_on(self._listen, store, rank, world_size, self._timeout)
@@ -111,10 +149,7 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
             store = create_store_client(prefix, self._timeout)
             round_ = (store.add("arrived", 1) - 1) // wanted.size
             self._prefix = f"{prefix}/{round_}"
-            super().configure(
-                self._prefix, wanted.replica_id, wanted.rank, wanted.size,
-                wanted.quorum, wanted.group_rank, wanted.group_size, list(wanted.ranks),
-            )  # fmt: skip
+            _connect(self, self._prefix, wanted)
         except Exception as error:
             raise RuntimeError(f"quorum {wanted.quorum}: {first_line(error)}") from error
         finally:
@@ -126,9 +161,7 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         wanted = self.wanted
         assert wanted is not None
         if self.device_group is not None and not self._devices_connected and wanted.size > 1:
-            self.device_group.configure(
-                f"{self._prefix}/devices", wanted.replica_id, wanted.rank, wanted.size
-            )
+            _connect(self.device_group, f"{self._prefix}/devices", wanted)
             self._devices_connected = True
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> Any:
@@ -154,6 +187,21 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
             self.device_group.abort(errored=False)
         self.connected = False
         self._devices_connected = False
+
+
+class _QuorumRecorder:
+    """Wraps the Manager's client, and hands each quorum to the group before the Manager reconfigures that."""
+
+    def __init__(self, client: Any, group: DeferredGroup) -> None:
+        self._client = client
+        self._group = group
+
+    def _quorum(self, **request: Any) -> Any:
+        self._group.quorum = self._client._quorum(**request)
+        return self._group.quorum
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
 
 
 class ManagedLockstep(Lockstep):
@@ -203,6 +251,7 @@ class ManagedLockstep(Lockstep):
             init_sync=False,
             checkpoint_transport=NoTransport(),
         )
+        self._manager._client = _QuorumRecorder(self._manager._client, self._group)
         self._managed = ManagedProcessGroup(self._manager)
         self._closed = False
 
@@ -220,6 +269,12 @@ class ManagedLockstep(Lockstep):
             # Without this, every later start_quorum raises the old error again (torchft 0.2.0).
             self._manager._quorum_future = None
             return False
+        if (
+            self._group.wanted is None
+        ):  # the Manager only records an error of ``configure`` or ``reconfigure``
+            raise UserError(
+                unknown_interface(f"its Manager did not configure the process group ({self.cause})")
+            )
         if not self._level:
             # A member was absent, possibly in another group, so the existing connections are unreliable.
             self._group.hang_up()

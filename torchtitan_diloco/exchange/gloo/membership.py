@@ -19,12 +19,13 @@ import msgspec
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, end_mark_of, mark_of
 from torchtitan_diloco.exchange.peer.messages import Epoch
+from torchtitan_diloco.net.torchft_support import import_failure
 from torchtitan_diloco.outer.origin import Origin, is_replaced
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import standing, unpack
 from torchtitan_diloco.outer.saved_membership import RUNNING, SavedMembership
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
 
 CONNECT_S = 2.0  # one try to reach the Lighthouse
 
@@ -212,10 +213,7 @@ class Membership:
         try:
             from torchft.coordination import LighthouseClient
         except ImportError as error:
-            raise UserError(
-                "transport.kind = gloo needs torchft, which has no wheel for aarch64 or for Python 3.14; "
-                "build it from source or choose another transport"
-            ) from error
+            raise import_failure("transport.kind = gloo", error) from error
         self._client_class = LighthouseClient
         self.address = address
         self._me = me
@@ -248,10 +246,7 @@ class Membership:
         self._next_mark = 0.0
         self._mark_client: Any = None
         self.lost_since: float | None = None
-        self._threads = [
-            threading.Thread(target=self._heartbeats, daemon=True, name="lighthouse-heartbeat"),
-            threading.Thread(target=self._quorums, daemon=True, name="lighthouse-quorum"),
-        ]
+        self._threads: list[threading.Thread] = []
 
     def start(self, patience_s: float) -> None:
         """Raises UserError when the Lighthouse cannot be reached within ``patience_s``."""
@@ -268,8 +263,11 @@ class Membership:
                     ) from error
                 time.sleep(0.5)
         self._answered_at = time.monotonic()
-        for thread in self._threads:
-            thread.start()
+        on_failure = end_training_unless(self._stop.is_set)
+        self._threads = [
+            start_thread("lighthouse-heartbeat", self._heartbeats, on_failure=on_failure),
+            start_thread("lighthouse-quorum", self._quorums, on_failure=on_failure),
+        ]
 
     def _connect(self) -> Any:
         return self._client_class(self.address, connect_timeout=timedelta(seconds=CONNECT_S))
@@ -330,7 +328,7 @@ class Membership:
         Does not wait for a pending quorum request; its thread ends with the process.
         """
         self._awake = lambda: True  # announce the departure even if a rank has died
-        if self._threads[0].is_alive():
+        if self._threads and self._threads[0].is_alive():
             self.update(phase=phase)
             with self.changed:
                 self.changed.wait_for(lambda: self.seen_as(phase) or self._is_alone(), timeout=linger_s)
@@ -410,6 +408,8 @@ class Membership:
             try:
                 client = client or self._connect()
                 quorum = client.quorum(self._replica_id, timedelta(seconds=10), store_address=note, data=data)
+            except (AttributeError, TypeError):  # another interface of TorchFT, which no retry mends
+                raise
             except Exception as error:  # noqa: BLE001 - as above; heartbeats detect outages
                 logger.debug("no quorum: %s", error)
                 client = None

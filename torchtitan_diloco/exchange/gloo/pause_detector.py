@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
 
 BEAT_S = 0.2
 
@@ -37,7 +37,7 @@ class PauseDetector:
         self._wait = wait or self._stop.wait
 
     def start(self) -> None:
-        threading.Thread(target=self.run, daemon=True, name="pulse").start()
+        start_thread("pulse", self.run, on_failure=end_training_unless(self._stop.is_set))
 
     def run(self) -> None:
         self._at = self._clock()

@@ -14,7 +14,7 @@ from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerCl
 from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Peer
 from torchtitan_diloco.exchange.gloo.primary import presence
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import end_training_unless, report_only, start_thread, threading, time
 
 PROBE_S = 2.0  # between two probes of a peer
 
@@ -100,9 +100,9 @@ class PeerLinks:
         before = self._links
         self._links = {p.member: before.get(p.member) or _Link(p) for p in others if p.phase not in GONE}
         for member in sorted(self._links.keys() - before.keys()):
-            threading.Thread(
-                target=self._probe, args=(self._links[member],), daemon=True, name="probe"
-            ).start()
+            start_thread(
+                "probe", self._probe, self._links[member], on_failure=end_training_unless(self._stop.is_set)
+            )
 
     def answer(self, peer: Peer) -> Peer:
         """Answer a peer's probe."""
@@ -130,9 +130,9 @@ class PeerLinks:
             ):
                 self._exchange(client)
 
-        threads = [threading.Thread(target=send, args=(k.peer,), daemon=True) for k in self._links.values()]
-        for thread in threads:
-            thread.start()
+        threads = [
+            start_thread("departure", send, k.peer, on_failure=report_only) for k in self._links.values()
+        ]
         for thread in threads:
             thread.join()
 

@@ -10,7 +10,7 @@ from torchtitan_diloco.exchange.gloo.membership import Note, Peer
 from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING, Presence, SavedMembership
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
 
 WRITE_S = 1.0  # how long a change waits for the disk before its write continues in the background
 
@@ -162,7 +162,8 @@ class PrimaryComponent:
         needs_write = self.is_saving or self.file.has_failed
         if needs_write and self._no_write.is_set():
             self._no_write.clear()
-            threading.Thread(target=self._write, args=(saved,), daemon=True, name="membership-file").start()
+            on_failure = end_training_unless(lambda: self._is_closed)
+            start_thread("membership-file", self._write, saved, on_failure=on_failure)
             self._no_write.wait(WRITE_S)
 
     def _flush(self) -> None:

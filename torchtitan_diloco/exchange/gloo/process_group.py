@@ -1,4 +1,4 @@
-"""TorchFT's reconfigurable gloo group, bound to the advertised address and with interruptible connections.
+"""A reconfigurable gloo group, bound to the advertised address and with interruptible connections.
 
 A stalled or partitioned peer blocks a gloo operation for its whole timeout, even after ``abort``. Shutting down the socket
 ends the operation immediately.
@@ -123,24 +123,47 @@ class GroupConnections:
         return len(found)
 
 
-def make_group_class(host: str) -> type[Any]:
-    """A subclass of ``torchft.process_group.ProcessGroupGloo`` (0.2.0) that listens on ``host``.
+class IslandGroupGloo:
+    """A gloo group that listens on ``host``, and whose operations ``links.cut`` can end.
 
-    Upstream's listens where GLOO_SOCKET_IFNAME or the host's name lead, which need not be reachable by peers. Its
-    operations can be ended by ``links.cut``.
+    It does not extend TorchFT's group, whose interface differs between versions. After ``configure``, it has the
+    operations of a ``dist.ProcessGroup``.
     """
-    from torchft.process_group import ProcessGroupGloo
 
-    class IslandGroupGloo(ProcessGroupGloo):  # type: ignore[misc]
+    def __init__(self, host: str, timeout: timedelta) -> None:
+        self._host = host
+        self._timeout = timeout
+        self._group: dist.ProcessGroup | None = None
+        self.links = GroupConnections()
+
+    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int) -> None:
+        """Connect to the other members through ``store_addr``, "HOST:PORT/PREFIX". Raises RuntimeError."""
+        self.links = GroupConnections()
+        store = connect_store(store_addr, self._timeout)
+        self._group = group_on(self._host, store, rank, world_size, self._timeout, self.links)
+
+    def __getattr__(self, operation: str) -> Any:
+        return getattr(self._group, operation)
+
+
+def make_group_class(host: str) -> type[Any]:
+    """Return a class like ``IslandGroupGloo`` whose groups listen on ``host``."""
+
+    class OnHost(IslandGroupGloo):
         def __init__(self, timeout: timedelta) -> None:
-            super().__init__(timeout=timeout)
-            self.links = GroupConnections()
+            super().__init__(host, timeout)
 
-        def _create_pg(self, store: dist.Store, rank: int, world_size: int) -> dist.ProcessGroup:
-            self.links = GroupConnections()
-            return group_on(host, store, rank, world_size, self._timeout, self.links)
+    return OnHost
 
-    return IslandGroupGloo
+
+def connect_store(address: str, timeout: timedelta) -> dist.Store:
+    """Return a client of the store at "HOST:PORT/PREFIX". Raises RuntimeError."""
+    server, _, prefix = address.partition("/")
+    host, _, port = server.rpartition(":")
+    client = dist.TCPStore(
+        host.strip("[]"), int(port), is_master=False, wait_for_workers=False, timeout=timeout
+    )
+    return dist.PrefixStore(prefix, client)
 
 
 def group_on(
@@ -151,7 +174,7 @@ def group_on(
     timeout: timedelta,
     links: GroupConnections | None = None,
 ) -> dist.ProcessGroup:
-    """Create a gloo group that listens on ``host``, as the result of ``ProcessGroupGloo._create_pg``.
+    """Create a gloo group that listens on ``host``. By default, gloo picks an address that peers may not reach.
 
     Args:
         links: Tracks the group's connections. If one member passes it, all must.

@@ -32,7 +32,7 @@ from torchtitan_diloco.exchange.transport import Hello, Merge, Outcome, Waiting
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterStep
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ class SlotExchange:
         self._outbox = Outbox(self._me, hello.run_id, PEER_TIMEOUT_S)
 
     def start(self) -> None:
-        threading.Thread(target=self._run, daemon=True, name="exchange").start()
+        start_thread("exchange", self._process_events, on_failure=self._on_thread_failure)
 
     def flush(self) -> None:
         """Wait until the queued control messages are sent."""
@@ -166,15 +166,11 @@ class SlotExchange:
 
     # ---- exchange thread -------------------------------------------------------------------------------------------
 
-    def _run(self) -> None:
-        """Run the exchange thread. A failure also ends training, which would otherwise wait forever."""
-        try:
-            self._process_events()
-        except BaseException as error:
-            logger.exception("the exchange has ended")
-            fault = RuntimeError(f"the exchange thread has ended: {error}")
-            fault.__cause__ = error
-            self.fail(fault)
+    def _on_thread_failure(self, error: BaseException) -> None:
+        """End the wait for a slot at once, and then any other wait of the island."""
+        if isinstance(error, Exception):
+            self.fail(error)
+        end_training_unless(lambda: self._stopped)(error)
 
     def _process_events(self) -> None:
         """Feed events to the protocol and execute its effects."""
@@ -253,7 +249,7 @@ class SlotExchange:
                 self._outbox.send(effect.to, peer.url, effect.message)
         elif isinstance(effect, Transfer):
             self.traffic.expect(effect.attempt[0], sum(effect.traffic(self._me)))
-            threading.Thread(target=self._transfer, args=(effect,), daemon=True, name="bulk").start()
+            start_thread("bulk", self._transfer, effect, on_failure=self._on_thread_failure)
         elif isinstance(effect, Abandon):
             # Its thread ends before its next message, or with its connections; its result is ignored.
             self.data_plane.abandon(effect.attempt)

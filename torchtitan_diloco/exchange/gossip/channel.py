@@ -53,8 +53,7 @@ class Channel:
         if self._lost(peer):
             return
         # A request to a frozen peer hangs for much longer than its heartbeat timeout.
-        thread = threading.Thread(target=self._put, args=(peer, topic, data), daemon=True, name="gossip-send")
-        thread.start()
+        thread = self.mailbox.start_thread("gossip-send", self._put, peer, topic, data)
         while thread.is_alive() and not self._lost(peer):
             thread.join(POLL_S)
         with self._lock:

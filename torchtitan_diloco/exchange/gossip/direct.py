@@ -26,7 +26,7 @@ from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import Handler, InboxRoutes
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import time
 
 REACH_S = 10.0  # for the Lighthouse's first response
 
@@ -60,9 +60,6 @@ class DirectMailbox(HttpMailbox):
         listener = bind(host, island.port)
         url = url_of(host, listener.getsockname()[1])
         self._server = _server_of(self._inbox, run_id)
-        self._serving = threading.Thread(
-            target=self._server.run, args=([listener],), daemon=True, name="gossip-inbox"
-        )
         me = Peer(
             island=status.island,
             incarnation=status.incarnation,
@@ -83,7 +80,7 @@ class DirectMailbox(HttpMailbox):
             on_change=self._discover,
         )
         self._members.start(min(REACH_S, lighthouse.patience_s))
-        self._serving.start()
+        self._serving = self.start_thread("gossip-inbox", self._server.run, [listener])
 
     def statuses(self) -> dict[int, Status]:
         return self._inbox.statuses()

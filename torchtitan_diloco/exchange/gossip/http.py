@@ -75,9 +75,7 @@ class HttpMailbox(Mailbox):
 
     def _start_heartbeats(self, island: int) -> None:
         if island not in self._heartbeats:
-            thread = threading.Thread(target=self._beat, args=(island,), daemon=True, name="gossip-heartbeat")
-            thread.start()
-            self._heartbeats[island] = thread
+            self._heartbeats[island] = self.start_thread("gossip-heartbeat", self._beat, island)
 
     def _beat(self, island: int) -> None:
         while True:

@@ -8,7 +8,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import threading
+from torchtitan_diloco.runtime import end_training_unless, start_thread, threading
 
 STREAMS = 8
 
@@ -44,6 +44,10 @@ class Mailbox(ABC):
     def peers(self) -> dict[int, Status]:
         """Return the other live islands."""
         return {i: one for i, one in self.statuses().items() if i != self.status.island and not one.gone}
+
+    def start_thread(self, name: str, call: Callable[..., None], *arguments: Any) -> "threading.Thread":
+        """Start a thread on which this island or a peer depends until the mailbox stops."""
+        return start_thread(name, call, *arguments, on_failure=end_training_unless(self.stopped.is_set))
 
     def close(self, phase: str) -> None:
         """Announce the departure, as "left" or "failed", and release all resources."""

@@ -13,7 +13,6 @@ from torchtitan_diloco.exchange.gossip.channel import MESSAGE_VALUES, Channel, t
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.net.inbox import UNORDERED, Status
 from torchtitan_diloco.outer.digest import is_finite
-from torchtitan_diloco.runtime import threading
 
 WATCH_S = 0.05
 
@@ -28,7 +27,7 @@ def serve_state(mailbox: Mailbox, snapshot: Callable[[], Snapshot]) -> None:
         for peer in mailbox.peers().values():
             if peer.source == mailbox.status.island and (peer.member, peer.request) not in served:
                 served.add((peer.member, peer.request))
-                threading.Thread(target=_send, args=(mailbox, peer, snapshot()), daemon=True).start()
+                mailbox.start_thread("gossip-state", _send, mailbox, peer, snapshot())
 
 
 def _send(mailbox: Mailbox, peer: Status, snapshot: Snapshot) -> None:

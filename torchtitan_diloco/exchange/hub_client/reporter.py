@@ -19,7 +19,7 @@ from torchtitan_diloco.observe.summary.builder import TEXT_LIMIT
 from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.summary.model import IslandReport, Summary
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import report_only, start_thread, threading, time
 
 logger = logging.getLogger(__name__)
 
@@ -59,8 +59,7 @@ class Reporter:
         self._error = ""
         self._failing = False
         self._is_fatal = False
-        self._thread = threading.Thread(target=self._run, daemon=True, name="hub-report")
-        self._thread.start()
+        self._thread = start_thread("hub-report", self._run, on_failure=report_only)
 
     def close(self, error: BaseException | None = None) -> None:
         """Send a last report, with the error that ends the island, if any."""
@@ -70,14 +69,11 @@ class Reporter:
         self._thread.join(CLOSE_S)
 
     def _run(self) -> None:
-        try:
-            with closing(ReportSender(self._config, self._run_id, self._member)) as sender:
-                while not self._closing.is_set():
-                    self._report(sender.send, last=False)
-                    self._closing.wait(self._interval_s)
-                self._report(sender.send, last=True)
-        except Exception as error:  # noqa: BLE001 - monitoring must not end training
-            logger.warning("status reports to the hub have stopped: %s", error)
+        with closing(ReportSender(self._config, self._run_id, self._member)) as sender:
+            while not self._closing.is_set():
+                self._report(sender.send, last=False)
+                self._closing.wait(self._interval_s)
+            self._report(sender.send, last=True)
 
     def _report(self, send: Send, last: bool) -> None:
         try:

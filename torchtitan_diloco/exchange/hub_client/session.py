@@ -42,7 +42,7 @@ from torchtitan_diloco.outer.features import MARKER, upgrade_message
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class Session:
         self._record = torch.from_numpy(np.frombuffer(hello.pack_record(), np.uint8).copy())
         deadline = self._connection.deadline()
         # Heartbeats begin first, because an upload of the state can outlast the hub's lease.
-        threading.Thread(target=self._send_heartbeats, daemon=True, name="hub-beat").start()
+        self._start_thread("hub-beat", self._send_heartbeats)
         self.retry(lambda: self._enter(state, deadline), deadline)
 
     def admit(self, slot: int, warming: bool = False) -> Admitted:
@@ -292,6 +292,9 @@ class Session:
                 self.admit(self.published.slot)
             self._connection.show(None)
 
+    def _start_thread(self, name: str, call: Callable[[], None]) -> None:
+        start_thread(name, call, on_failure=end_training_unless(self._connection.closed.is_set))
+
     def _send_heartbeats(self) -> None:
         """Send heartbeats even between slots: peers wait for this island as soon as the hub readmits it."""
         while True:
@@ -308,12 +311,12 @@ class Session:
                 if self.admitted and error.kind == "stranger" and not self._is_rejoining:
                     # Heartbeats must go on: a rejoin may upload the state, or wait for hours.
                     self._is_rejoining = True
-                    threading.Thread(target=self._try_rejoin, daemon=True, name="hub-rejoin").start()
+                    self._start_thread("hub-rejoin", self._try_rejoin)
 
     def _try_rejoin(self) -> None:
         try:
             # Persistent errors are raised to the caller that waits for an outcome.
-            with contextlib.suppress(Unreachable, RequestError, Resumable):
+            with contextlib.suppress(Unreachable, RequestError, Resumable, UserError):
                 self.rejoin()
         finally:
             self._is_rejoining = False

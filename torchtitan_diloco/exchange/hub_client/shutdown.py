@@ -11,7 +11,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import report_only, start_thread, time
 
 logger = logging.getLogger(__name__)
 
@@ -57,8 +57,7 @@ def notify_leave(say: Callable[[], object], to: str) -> None:
         except (Unreachable, RequestError, UserError, RuntimeError) as error:
             logger.debug("no goodbye: %s", error)
 
-    thread = threading.Thread(target=run, daemon=True, name="hub-goodbye")
-    thread.start()
+    thread = start_thread("hub-goodbye", run, on_failure=report_only)
     thread.join(GOODBYE_S)
     if thread.is_alive():
         logger.warning("leave notification timed out: waited %g s for %s", GOODBYE_S, to)

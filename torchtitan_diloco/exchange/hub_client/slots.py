@@ -1,7 +1,6 @@
 """Exchange slots and decoupled submissions with the hub, in the background."""
 
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from typing import Any, Literal, NamedTuple
@@ -31,7 +30,7 @@ from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterStep
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.runtime import start_thread, threading, time
 
 POLL_S = 2.0  # long-poll duration for an outcome
 STALL_S = 60.0  # a stopping island gives up an upload that makes no progress for this long
@@ -85,7 +84,7 @@ class SlotExchange:
         self._connection.mark_alive()
         self.traffic.open(offer.header.slot)
         self._offers[offer.header.slot] = offer
-        threading.Thread(target=self._run, args=(offer,), daemon=True, name="hub-slot").start()
+        start_thread("hub-slot", self._run, offer, on_failure=self._fail)
 
     def result(self, slot: int, timeout_s: float) -> Outcome | None:
         self._connection.mark_alive()
@@ -161,11 +160,10 @@ class SlotExchange:
         """Start a thread that repeats ``call`` until the island leaves or a fault ends it."""
 
         def run() -> None:
-            with self._reporting_faults():
-                while True:
-                    self._session.retry(call, None)
+            while True:
+                self._session.retry(call, None)
 
-        threading.Thread(target=run, daemon=True, name="hub-follow").start()
+        start_thread("hub-follow", run, on_failure=self._fail)
 
     def check(self) -> None:
         self._connection.mark_alive()
@@ -181,22 +179,17 @@ class SlotExchange:
                 offer.uploaded = False
                 raise
 
-        with self._reporting_faults():
-            outcome = self._session.retry(attempt, None)
-            self._connection.show(None)
-            self._finish(offer, outcome)
+        outcome = self._session.retry(attempt, None)
+        self._connection.show(None)
+        self._finish(offer, outcome)
 
-    @contextlib.contextmanager
-    def _reporting_faults(self) -> Iterator[None]:
-        """Pass a background thread's failure to the training loop, which would otherwise wait forever."""
-        try:
-            yield
-        except BaseException as error:  # noqa: BLE001 - raised in ``result``
-            if self._connection.closed.is_set():
-                return
-            with self._changed:
-                self._fault = UserError(str(error)) if isinstance(error, RequestError) else error
-                self._changed.notify_all()
+    def _fail(self, error: BaseException) -> None:
+        """Make ``result`` and ``check`` raise a thread's error. Many are expected, such as a refusal or a rollback."""
+        if self._connection.closed.is_set():
+            return
+        with self._changed:
+            self._fault = UserError(str(error)) if isinstance(error, RequestError) else error
+            self._changed.notify_all()
 
     def _exchange(self, offer: Offer) -> Outcome:
         """Send the header and missing payload ranges until the hub finalizes the slot. Idempotent."""

@@ -47,6 +47,7 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message, whole
 from torchtitan_diloco.outer.features import MissingFeature
 from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.runtime import OnFailure, follow, report_only
 
 logger = logging.getLogger(__name__)
 
@@ -90,7 +91,9 @@ class Service:
         self.downloads = 0
         """Chunks of slots' results that are being sent."""
         self.beside: list[Callable[[], Coroutine[Any, Any, None]]] = []
-        """Background tasks that run in the event loop for the service's lifetime."""
+        """Background tasks that run in the event loop for the service's lifetime. A failure raises an alert."""
+        self.essential: list[Callable[[], Coroutine[Any, Any, None]]] = [self._tick]
+        """Like ``beside``, for tasks that islands wait for. A failure stops the hub."""
         self.ending: Callable[[], bool] = lambda: False
         """Whether the server is shutting down, so that long polls return early."""
         self.status: Callable[[], dict[str, Any]] = partial(status_of, hub)
@@ -140,7 +143,8 @@ class Service:
 
     @contextlib.asynccontextmanager
     async def _lifespan(self, app: Starlette) -> AsyncIterator[None]:
-        running = [asyncio.create_task(call()) for call in (self._tick, *self.beside)]
+        running = [self._spawn(call) for call in self.essential]
+        running += [self._spawn(call, report_only) for call in self.beside]
         self.hub.run.store.writes.deferred = True
         yield
         self.hub.run.store.writes.deferred = False
@@ -150,16 +154,10 @@ class Service:
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
-            try:
-                await self.hub.run.backend.sync()
-                for entry in (lost := self.hub.tick()):
-                    logger.warning("island %d is gone: %s", entry.member.island, entry.why)
-                await (self._changed() if lost else self._advance())
-            except asyncio.CancelledError:
-                raise
-            except BaseException as error:  # noqa: BLE001 - any failure here is fatal
-                self._stop(error)
-                return
+            await self.hub.run.backend.sync()
+            for entry in (lost := self.hub.tick()):
+                logger.warning("island %d is gone: %s", entry.member.island, entry.why)
+            await (self._changed() if lost else self._advance())
 
     # ---- every request ---------------------------------------------------------------------------------------------
 
@@ -233,18 +231,15 @@ class Service:
             self._news.set()
             self._visible, self._news = visible, asyncio.Event()
 
-    def _spawn(self, call: Callable[[], Awaitable[None]]) -> None:
-        async def run() -> None:
-            try:
-                await call()
-            except asyncio.CancelledError:
-                raise
-            except BaseException as error:  # noqa: BLE001 - any failure here is fatal
-                self._stop(error)
-
-        task = asyncio.create_task(run())
+    def _spawn(
+        self, call: Callable[[], Coroutine[Any, Any, None]], on_failure: OnFailure | None = None
+    ) -> asyncio.Task[None]:
+        """Start a task. By default, its failure stops the hub."""
+        work = call()
+        task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return follow(work.__qualname__, task, on_failure=on_failure or self._stop)
 
     async def _merge(self, job: Any) -> None:
         began = self.hub.now()

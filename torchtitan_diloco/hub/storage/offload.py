@@ -8,6 +8,8 @@ from typing import Protocol
 
 import torch
 
+from torchtitan_diloco.runtime import follow, report_only
+
 logger = logging.getLogger(__name__)
 
 
@@ -26,7 +28,8 @@ class Offloader:
     def start(self, holder: Holder) -> None:
         """Idempotent."""
         if holder not in self._started:
-            self._started[holder] = self._thread.submit(self._move, weakref.ref(holder))
+            moved = self._thread.submit(self._move, weakref.ref(holder))
+            self._started[holder] = follow("offload", moved, on_failure=report_only)
 
     def is_done(self, holder: Holder) -> bool:
         """Whether the attempt has ended. After a failure the tensor stays in memory."""

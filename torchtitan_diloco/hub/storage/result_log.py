@@ -19,6 +19,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import follow, report_only
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +71,7 @@ class ResultLog:
         self._entries[entry.parent] = entry
         if self._folder is not None:
             entry.on_disk = True
-            self._disk.submit(self._write, entry.parent)
+            follow("result-log", self._disk.submit(self._write, entry.parent), on_failure=report_only)
         limit = self._limit(state)
         total = sum(each.record.nbytes for each in self._entries.values())
         for oldest in list(self._entries.values())[: -len(state.fragments)]:
@@ -142,7 +143,7 @@ class ResultLog:
     def _remove(self, parent: str) -> None:
         entry = self._entries.pop(parent, None)
         if entry is not None and entry.on_disk:
-            self._disk.submit(self._unlink, parent)
+            follow("result-log", self._disk.submit(self._unlink, parent), on_failure=report_only)
 
     def _path(self, parent: str) -> Path:
         assert self._folder is not None

@@ -56,6 +56,7 @@ from torchtitan_diloco.outer.identity import Identity
 from torchtitan_diloco.outer.registry import PluginError
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -223,8 +224,7 @@ class FileStore(Store):
         self._fault: BaseException | None = None
         self._unsaved: UserError | None = None  # why the last save has failed
         self._known: dict[str, dict[str, Any]] = {}  # files that are there, as the manifest describes them
-        self._thread = threading.Thread(target=self._run, daemon=True, name="hub-store")
-        self._thread.start()
+        self._thread = start_thread("hub-store", self._run, on_failure=self._fail)
 
     def _last_epoch(self) -> int:
         path = self._folder / "epoch"
@@ -454,11 +454,12 @@ class FileStore(Store):
                 logger.error(
                     "the state of slot %d is not saved: %s", manifest["state"]["slot"], self._unsaved
                 )
-            except BaseException as error:  # noqa: BLE001 - raised at the next save
-                with self._condition:
-                    self._fault = error
-                    self._condition.notify_all()
-                return
+
+    def _fail(self, error: BaseException) -> None:
+        """End the waits for a save, and make the next save raise the error, which stops the hub."""
+        with self._condition:
+            self._fault = error
+            self._condition.notify_all()
 
     def _write(self, file: str, name: str, tensor: torch.Tensor) -> None:
         entry = self._parts.write(file, name, tensor)

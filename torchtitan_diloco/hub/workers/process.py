@@ -7,7 +7,6 @@ import signal
 import ssl
 import subprocess
 import sys
-import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -24,6 +23,7 @@ from torchtitan_diloco.net.auth_tokens import read_secret, read_tokens
 from torchtitan_diloco.net.tls import check_certificate, client_context
 from torchtitan_diloco.observe.logs import log_to_stderr
 from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.runtime import report_only, start_thread
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,12 +179,14 @@ def main() -> None:
         return
 
     def serve() -> None:
-        try:
-            server.run()
-        finally:
-            os._exit(1)
+        server.run()
+        os._exit(1)
 
-    threading.Thread(target=serve, daemon=True, name="worker").start()
+    def fail(error: BaseException) -> None:
+        report_only(error)
+        os._exit(1)  # the hub notices that
+
+    start_thread("worker", serve, on_failure=fail)
     answer.write(json.dumps({"port": server.port}).encode() + b"\n")
     answer.flush()
     sys.stdin.buffer.read()

@@ -9,6 +9,7 @@ from pathlib import Path
 from torchtitan_diloco.checkpoint.commit_marker import DELETED, UNFINISHED, complete_checkpoints
 from torchtitan_diloco.checkpoint.disk_space import little_space
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.runtime import report_only, start_thread
 
 CHECK_S = 120.0
 
@@ -56,7 +57,7 @@ class DiskWatch:
                 self.check()
 
         if self._trace.folder is not None:
-            threading.Thread(target=keep_checking, daemon=True, name="disk-watch").start()
+            start_thread("disk-watch", keep_checking, on_failure=report_only)
         try:
             yield
         finally:

@@ -48,6 +48,8 @@ class DrainFlag:
         self.reason = ""
         self.phase: Phase | UnmergedPhase | None = None
         """This rank's phase when the drain was requested."""
+        self.failure: Exception | None = None
+        """The error of a thread without which training cannot continue, or even drain."""
 
     def install(self) -> "DrainFlag":
         """Install the signal handlers. Main thread only."""
@@ -69,6 +71,11 @@ class DrainFlag:
         if not self.reason and (why := self.due(exchange)):
             self.request(why)
         return bool(self.reason)
+
+    def raise_failure(self) -> None:
+        """Raise ``failure``, if there is one."""
+        if self.failure is not None:
+            raise self.failure
 
     @contextmanager
     def during(self, phase: Phase | Callable[[], Phase]) -> Iterator[None]:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.events import write_json
+from torchtitan_diloco.runtime import report_only, start_thread
 
 BEAT_S = 5.0
 STALE_S = 30.0
@@ -110,7 +111,7 @@ class Lease:
             write_json(self._path, asdict(self._mine))
         except OSError as error:
             raise unwritable(self._path.parent, error) from None
-        threading.Thread(target=self._beat, daemon=True, name="lease").start()
+        start_thread("lease", self._beat, on_failure=report_only)
 
     def release(self) -> None:
         """Release the lease. Idempotent."""

@@ -12,6 +12,8 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
+from torchtitan_diloco.runtime import report_only, start_thread
+
 logger = logging.getLogger(__name__)
 
 BEAT_S = 0.25
@@ -33,12 +35,10 @@ class RankHeartbeat:
         self._heard = time.monotonic()  # last heartbeat of the rank that has been silent longest
         self._over = threading.Event()
         store.set(self._keys[rank], "0")
-        self._thread = threading.Thread(
-            target=self._read if rank == 0 else self._write, daemon=True, name="rank-heartbeat"
-        )
 
     def start(self) -> None:
-        self._thread.start()
+        loop = self._read if self._rank == 0 else self._write
+        self._thread = start_thread("rank-heartbeat", loop, on_failure=self._give_up)
 
     def awake(self) -> bool:
         """Return whether no rank has stalled. Gateway only."""
@@ -48,6 +48,15 @@ class RankHeartbeat:
         """Mark this rank as exiting, so that it does not count as stalled."""
         self._over.set()
         self._thread.join(2.0)
+        self._mark_left()
+
+    def _give_up(self, error: BaseException) -> None:
+        """Stop judging this rank, or all ranks on the gateway. Otherwise peers would evict a healthy island."""
+        self._heard = float("inf")
+        self._mark_left()
+        report_only(error)
+
+    def _mark_left(self) -> None:
         with suppress(RuntimeError):
             self._store.set(self._keys[self._rank], LEFT)
 

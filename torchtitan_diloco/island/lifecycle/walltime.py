@@ -5,7 +5,6 @@ import logging
 import math
 import os
 import subprocess
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -21,6 +20,7 @@ from torchtitan_diloco.durations import UsualDuration
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.process import LAUNCHER_PID
+from torchtitan_diloco.runtime import report_only, start_thread
 from torchtitan_diloco.units import size
 
 logger = logging.getLogger(__name__)
@@ -174,7 +174,7 @@ class Walltime:
         near = self.end is None or now + needs + ASK_AHEAD_S > self.end
         if self._job and near and now > self._asked + ASK_AGAIN_S:
             self._asked = now
-            threading.Thread(target=self._ask_slurm, daemon=True, name="squeue").start()
+            start_thread("squeue", self._ask_slurm, on_failure=report_only)
 
     def _ask_slurm(self) -> None:
         self.end = self._ask(self._job) or self.end

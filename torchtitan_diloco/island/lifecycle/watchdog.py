@@ -9,7 +9,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
@@ -17,6 +17,7 @@ from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.heartbeats import heartbeat
 from torchtitan_diloco.observe.stacks import LOOK_S as STACKS_S
 from torchtitan_diloco.observe.stacks import REQUEST
+from torchtitan_diloco.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -68,15 +69,20 @@ def watched(flag: DrainFlag, limit_s: float, folder: Path, trace: Trace) -> Iter
             now = time.monotonic()
             if silent_s := dog.look(now - last):
                 # Report from a thread, since the file system may be the cause of the stall.
-                reporter = threading.Thread(target=tell, args=(silent_s, folder, trace), daemon=True)
-                reporter.start()
+                reporter = start_thread("stall-report", tell, silent_s, folder, trace, on_failure=report_only)
                 reporter.join(5 * STACKS_S)
                 os._exit(1)
             last = now
 
-    with heartbeat(limit_s and max(limit_s, 2 * LOOK_S)) as beat:
+    with ExitStack() as monitored:
+        beat = monitored.enter_context(heartbeat(limit_s and max(limit_s, 2 * LOOK_S)))
+
+        def give_up(error: BaseException) -> None:
+            monitored.close()  # or the node's monitor would kill a healthy rank
+            report_only(error)
+
         if limit_s:
-            threading.Thread(target=watch, args=(beat,), daemon=True, name="watchdog").start()
+            start_thread("watchdog", watch, beat, on_failure=give_up)
         try:
             yield
         finally:

@@ -21,6 +21,7 @@ from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run
 from torchtitan_diloco.observe.summary.records import decode
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
 from torchtitan_diloco.observe.summary.stored import (
+    LIGHTHOUSE_ALERT,
     Received,
     by_island,
     load_hub_report,
@@ -130,6 +131,8 @@ class RunFolder:
         run = Run(os.fsencode(named.name).decode(errors="replace"), islands)
         run.hub = load_hub_report(self._path / "syncer", now) or load_hub_report(self._path, now)
         run.hub_state = load_hub_state(self._path / "syncer", now) or load_hub_state(self._path, now)
+        with suppress(OSError):
+            run.lighthouse_alert = (self._path / LIGHTHOUSE_ALERT).read_text(errors="replace")
         run.expect()
         self._add_configuration(run)
         apply_rollbacks(run, requested_rollbacks(self._path))

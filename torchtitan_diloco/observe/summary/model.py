@@ -335,6 +335,7 @@ class Run(Struct):
 
     Attributes:
         has_old_hub: The run was read from a hub of 0.1.0 or 0.2.0, which has no report of its own.
+        lighthouse_alert: The failure of a thread in the Lighthouse, if that shares the run's folder.
     """
 
     name: str
@@ -342,6 +343,7 @@ class Run(Struct):
     hub: HubReport | None = None
     has_old_hub: bool = False
     hub_state: HubState | None = None
+    lighthouse_alert: str = ""
 
     def expect(self, count: int = 0) -> None:
         """Add the missing islands, up to ``count`` or the number that the others name, and sort by id."""

@@ -16,6 +16,8 @@ from torchtitan_diloco.observe.summary.model import HubReport, HubState, IslandR
 logger = logging.getLogger(__name__)
 
 REPORTS, HUB_REPORT, HUB_STATE = "reports", "hub.json", "run.json"
+LIGHTHOUSE_ALERT = "lighthouse.alert"
+"""The file in a run's folder in which the Lighthouse names a thread that has failed."""
 
 T = TypeVar("T")
 

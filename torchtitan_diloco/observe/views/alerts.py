@@ -22,7 +22,7 @@ KINDS = (
     "diverged", "held_out", "different_models", "outlier", "lost_work", "no_merge", "optimizer", "failed",
     "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "guard", "load_step",
     "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend", "unmerged", "site_gone", "hub_reset",
-    NOT_JOINED, "fork", "probation", "site_behind", "stale",
+    NOT_JOINED, "fork", "probation", "site_behind", "stale", "thread",
 )  # fmt: skip
 """The kinds of this package. Plug-ins may raise others."""
 OF_THE_RESULT = ("diverged", "held_out", "different_models", "final_average", "probation")
@@ -287,6 +287,11 @@ def _raised_by_the_hub(run: Run) -> Iterator[Alert]:
             yield Alert(kind, text)
 
 
+def _raised_by_the_lighthouse(run: Run) -> Iterator[Alert]:
+    if run.lighthouse_alert:
+        yield Alert("thread", f"the Lighthouse: {run.lighthouse_alert}; see its log, and restart it")
+
+
 def _is_abandoned(run: Run, island: int) -> bool:
     return run.islands[island].retired or run.islands[island].quiet_s > ABANDONED_S
 
@@ -304,4 +309,5 @@ RULES: tuple[Callable[[Run], Iterator[Alert]], ...] = (
     different_optimizers,
     _raised_by_islands,
     _raised_by_the_hub,
+    _raised_by_the_lighthouse,
 )

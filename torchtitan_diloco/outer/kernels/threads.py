@@ -12,6 +12,7 @@ from typing import TypeVar
 import torch
 
 from torchtitan_diloco.outer.merge.cost import TILE_THREADS
+from torchtitan_diloco.runtime import in_background
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -93,6 +94,4 @@ def _use_one_thread(default: int) -> None:
     with _STARTING:
         torch.get_num_threads()  # a thread's first call applies the default, and would undo the limit
         torch.set_num_threads(1)
-        restore = threading.Thread(target=torch.set_num_threads, args=(default,))
-        restore.start()
-        restore.join()
+        in_background(torch.set_num_threads, default, name="torch-threads").result()

@@ -6,10 +6,12 @@ from datetime import timedelta
 
 import pytest
 import torch
+from torchft.process_group import ProcessGroupGloo
 
 from tests.helpers.replicas import TIMEOUT_S, lighthouse
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.gloo.data_plane import serve_store
 from torchtitan_diloco.exchange.gloo.ft_manager import DeferredGroup, ManagedLockstep
 
@@ -100,6 +102,28 @@ def test_a_quorum_number_that_comes_again_names_another_connection(groups):
         want(quorum)
         assert together(*(group.connect for group in pair)) == [None, None]
         assert together(*(lambda group=group: total(group) for group in pair)) == [2.0, 2.0]
+
+
+def test_the_device_group_follows_the_quorum(groups):
+    """TorchFT's gloo group stands in for its NCCL group, which needs GPUs."""
+    pair, want = groups
+    for group in pair:
+        group.device_group = ProcessGroupGloo(timedelta(seconds=TIMEOUT_S))
+    for quorum in (1, 2):
+        want(quorum)
+        assert together(*(group.connect for group in pair)) == [None, None]
+        assert together(*(group.connect_devices for group in pair)) == [None, None]
+        assert together(*(lambda group=group: total(group.device_group) for group in pair)) == [2.0, 2.0]
+
+
+def test_a_manager_that_cannot_configure_the_group_is_refused(monkeypatch):
+    monkeypatch.setattr(DeferredGroup, "configure", lambda self: None)
+    with lighthouse() as address:
+        first, second = (open_links(address, island, 1)[0] for island in (0, 1))
+        for error in together(lambda: first.ask(0), lambda: second.ask(0)):
+            assert isinstance(error, UserError) and "interface of this TorchFT" in str(error)
+        first.close()
+        second.close()
 
 
 def test_the_same_quorum_keeps_its_connection_wherever_its_store_is_advertised(groups):

@@ -50,3 +50,19 @@ def test_the_gateway_detects_a_stalled_rank(victim: int, monkeypatch: pytest.Mon
     time.sleep(1.5)  # longer than any of them may be silent
     assert gateway.awake()
     gateway.leave()
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_rank_whose_heartbeat_thread_has_failed_does_not_count_as_stalled(
+    victim: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rank_heartbeat, "BEAT_S", 0.01)
+    store = dist.HashStore()
+    ranks = [RankHeartbeat(number, 2, store) for number in range(2)]
+    ranks[victim]._read = ranks[victim]._write = lambda: {}["lost"]
+    for rank in ranks:
+        rank.start()
+    time.sleep(0.2)  # longer than a rank may be silent
+    until(ranks[0].awake, "all ranks awake")
+    for rank in ranks:
+        rank.leave()

@@ -55,7 +55,7 @@ class Gateway:
         self.mixer = Mixer(setup.config, state, self.mailbox)
         self.membership = GossipMembership(setup, state, self.mailbox, final_round)
         self.connected = True
-        in_background(serve_state, self.mailbox, state.snapshot)
+        self.mailbox.start_thread("gossip-serve", serve_state, self.mailbox, state.snapshot)
 
     def run(self, work: Callable[[], T], what: str, phase: Phase = "offer") -> T:
         """Run ``work`` on the gateway, and return its small result or raise its error on all ranks.

@@ -9,6 +9,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.collectives import Lockstep
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.net.torchft_support import import_failure, interface_problem
 
 
 def open_lockstep(
@@ -16,12 +17,15 @@ def open_lockstep(
 ) -> Lockstep:
     """Open this rank's connection. Collective; a UserError is raised on every rank."""
     try:
+        from torchft.process_group import ProcessGroup
+
         from torchtitan_diloco.exchange.gloo.ft_manager import ManagedLockstep
     except ImportError as error:
-        raise UserError(
-            'semi_sync.method = "sync" needs torchft, which has no wheel for aarch64 or for Python 3.14; build it from '
-            "source or choose another method"
-        ) from error
+        raise import_failure('semi_sync.method = "sync"', error) from error
+    if problem := interface_problem(
+        vars(ProcessGroup)
+    ):  # not ``dir``, because PyTorch's group has some of those names
+        raise UserError(problem)
     from torchtitan_diloco.address import advertised, route_to
     from torchtitan_diloco.exchange.gloo.data_plane import serve_store
     from torchtitan_diloco.listening import bind
