@@ -144,7 +144,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "exchange.groups": ("exchange.gloo.process_group",),
     "exchange.hedge": ("net.hedging",),
     "exchange.hub": _HUB_CLIENT,
-    "exchange.hub_client.transport": (*_HUB_CLIENT[1:], "exchange.transport"),
+    "exchange.hub_client.transport": (*_HUB_CLIENT[1:], "exchange.transport", "runtime"),
     "exchange.hub_link": ("exchange.hub_client.http",),
     "exchange.hub_refusals": ("exchange.hub_client.retry",),
     "exchange.hub_words": _HUB_CLIENT,

@@ -114,7 +114,7 @@ class RankPool:
         """Run one call per given rank, concurrently, and return the results in order. Raises the first error."""
         if len(calls) == 1:
             return [self._call(rank, *call) for rank, call in calls.items()]
-        futures = [in_background(self._call, rank, *call) for rank, call in calls.items()]
+        futures = [in_background(self._call, rank, *call, name="rank-call") for rank, call in calls.items()]
         try:
             for future in as_completed(futures):
                 future.result()  # the other ranks may wait forever for one that failed
