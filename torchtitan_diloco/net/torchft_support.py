@@ -6,7 +6,9 @@ method ``sync`` uses either. The other methods need just the Lighthouse.
 
 import importlib.metadata
 import importlib.util
+import sys
 from collections.abc import Collection
+from itertools import product
 from pathlib import Path
 
 from torchtitan_diloco.errors import Finding, UserError
@@ -23,8 +25,10 @@ def torchft_version() -> str | None:
     """Return the version that ``import torchft`` loads. The nightly builds are a distribution of another name."""
     spec = importlib.util.find_spec("torchft")
     beside = [str(Path(spec.origin).parents[1])] if spec and spec.origin else []
-    for name in ("torchft-nightly", "torchft"):
-        for found in importlib.metadata.distributions(name=name, path=beside):
+    for path, name in product(
+        [beside, sys.path], ["torchft-nightly", "torchft"]
+    ):  # an editable build is elsewhere
+        for found in importlib.metadata.distributions(name=name, path=path):
             return found.version
     return None
 

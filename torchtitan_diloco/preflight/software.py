@@ -28,7 +28,7 @@ names = ("torch", "triton", "torchtitan", "torchft", "torchtitan_diloco")
 there = {name: importlib.util.find_spec(name) for name in names}
 torch = there["torch"] and there["torch"].submodule_search_locations[0]
 said = runpy.run_path(torch + "/version.py") if torch else {}
-groups = there["torchft"] and pathlib.Path(there["torchft"].submodule_search_locations[0], "process_group.py")
+groups = there["torchft"] and pathlib.Path(there["torchft"].origin or "").parent / "process_group.py"
 source = groups.read_text("utf-8") if groups and groups.exists() else ""
 print(json.dumps({
     "machine": platform.machine(),
