@@ -237,13 +237,25 @@ update_successors() {
     for job in "${successors[@]}"; do update_job "$job" "$2" && log "job $job $1"; done
 }
 
-# record_error MESSAGE: append an `error` event, which `status` shows. Python may be what does not work.
-record_error() {
-    local torn='' text=${1//\\/\\\\}
-    text=${text//\"/\\\"}
+# record_event KIND JSON_FIELDS: append an event, which `status` reads. Python may be what does not work.
+record_event() {
+    local torn=''
     tail -c 1 "$folder/events.jsonl" 2>/dev/null | read -r torn
-    printf '%s{"t": %(%s)T, "event": "error", "island": %d, "incarnation": "%s", "step": 0, "kind": "config", "message": "%s"}\n' \
-        "${torn:+$'\n'}" -1 "$island" "${TORCHTITAN_DILOCO_INCARNATION:-$SLURM_JOB_ID}" "${text//[[:cntrl:]]/ }" >>"$folder/events.jsonl"
+    printf '%s{"t": %(%s)T, "event": "%s", "island": %d, "incarnation": "%s", "step": 0, %s}\n' \
+        "${torn:+$'\n'}" -1 "$1" "$island" "${TORCHTITAN_DILOCO_INCARNATION:-$SLURM_JOB_ID}" "$2" >>"$folder/events.jsonl"
+}
+
+record_error() {
+    local text=${1//\\/\\\\}
+    text=${text//\"/\\\"}
+    record_event error "\"kind\": \"config\", \"message\": \"${text//[[:cntrl:]]/ }\""
+}
+
+# Record the job's end, for the node-hours.
+record_job() {
+    local began=${TORCHTITAN_DILOCO_QUEUED#* }
+    [[ $began =~ ^[0-9]+$ ]] || began=${SLURM_JOB_START_TIME:-null}
+    [[ -z $folder || ! -e $folder/events.jsonl ]] || record_event job "\"nodes\": ${DILOCO_JOB_NODES:-0}, \"job_start\": $began"
 }
 
 # give_up EXIT_CODE REASON: write the stop file and cancel the chain.
@@ -288,6 +300,7 @@ ask_supervisor() {
     SLURM_TIME_FORMAT=%s squeue -h -t RUNNING -j "$SLURM_JOB_ID" -o '%e %N' 2>/dev/null | tail -n 1 | read -r end allocation
     scontrol show hostnames "${allocation:-$SLURM_JOB_NODELIST}" | read -r -d '' nodes
     [ -n "$nodes" ] || { log "error: scontrol lists no node for SLURM_JOB_NODELIST=$SLURM_JOB_NODELIST"; exit 2; }
+    echo "$nodes" | wc -l | read -r DILOCO_JOB_NODES
     set -- "$python" -m torchtitan_diloco.slurm.decide job="$SLURM_JOB_ID" cluster="${SLURM_CLUSTER_NAME:-}" \
         batch_host="$SLURMD_NODENAME" nodes="$nodes" responding="$responding" ranks="$ranks" elapsed="$SECONDS" \
         end="$end ${SLURM_JOB_END_TIME:-}" launched="$launched" warned="$warned" terminated="$terminated" \
@@ -338,7 +351,8 @@ the profile's setup, or give a default as \${NAME:-default}"
 
 # An island without a checkpoint repeats a finished run only if its job was submitted after the end. A container lacks squeue.
 SLURM_TIME_FORMAT=%s squeue -h -j "$SLURM_JOB_ID" -o '%V %S' 2>/dev/null | tail -n 1 | read -r TORCHTITAN_DILOCO_QUEUED
-export TORCHTITAN_DILOCO_QUEUED
+export TORCHTITAN_DILOCO_QUEUED DILOCO_JOB_NODES=${SLURM_JOB_NUM_NODES:-0}
+trap record_job EXIT
 
 while ask_supervisor; do
     [ -z "$folder" ] || rm -f "$folder/python-failures"

@@ -17,15 +17,18 @@ import signal
 import sys
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
 from torchtitan_diloco import findings
 from torchtitan_diloco.address import interface_between_nodes
+from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
+from torchtitan_diloco.checkpoint.milestone_command import ALERT, following, runs_at_island
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.timeouts import stuck_limit_s, timeouts
 from torchtitan_diloco.errors import HubRefusal, Rejected, Unanswered, UserError, may_pass
 from torchtitan_diloco.island.accelerator import UnusableAccelerator, require_allocated_gpus
@@ -309,7 +312,31 @@ class IslandProcess:
         )
         trainer_config = configure(resolved)
         say_findings(resolved)
-        self._train(trainer_config, folder, follows_run=follows_run)
+        with self._milestone_command(resolved.config, folder):
+            self._train(trainer_config, folder, follows_run=follows_run)
+
+    @contextmanager
+    def _milestone_command(self, config: RunConfig, folder: Path) -> Iterator[None]:
+        """Run ``milestones.command`` beside the trainer. At the run's end, wait for it until a signal arrives."""
+        if self._lease is None or not runs_at_island(config):
+            yield
+            return
+
+        def report(failure: str) -> None:
+            with (
+                suppress(OSError),
+                closing(Trace(folder, config.island.id, os.environ[INCARNATION])) as trace,
+            ):
+                trace.alert(ALERT, failure)
+
+        place = folder / config.checkpoint.folder / milestones.FOLDER
+        with following(config.milestones, place, report, hides_gpus=True) as finish:
+            yield
+            if (state := read_state(folder)) and state.state == "done":
+                signals: list[int] = []
+                for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
+                    signal.signal(number, lambda number, _: signals.append(number))
+                finish(lambda: signals)
 
     def _train(self, trainer_config: Any, folder: Path, *, follows_run: bool) -> None:
         """Train. With ``follows_run``, start once more if the run refuses the island's choice of held-out samples."""

@@ -86,6 +86,7 @@ KINDS: dict[str, dict[str, Check]] = {
         "seconds": SECONDS,
         "state": lambda v: v in ("healthy", "untested", "waiting", "rejected", "probation"),
     },
+    "job": {"nodes": WHOLE, "job_start": maybe(SECONDS)},
     "skip": {"count": POSITIVE},
     "error": {"kind": TEXT, "message": TEXT},
     "end": {"tokens": WHOLE},  # 0 from a job that has no count
@@ -104,6 +105,8 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "weighting": TEXT,
         "deadline": maybe(SECONDS),
         "jobs_left": maybe(WHOLE),
+        "nodes": POSITIVE,
+        "job_start": maybe(SECONDS),
         "run_steps": maybe(POSITIVE),
         "last_step": maybe(POSITIVE),
     },

@@ -29,7 +29,12 @@ def test_a_chat_run_is_exported_and_the_custom_model_is_valid(tmp_path, monkeypa
 
 def test_eval_repeats_the_last_validation_of_the_run(tmp_path):
     # test_lm_eval.py runs the block of lm-evaluation-harness, which is an optional dependency.
-    page = [(language, block) for language, block in blocks("guides/evaluation.md") if "lm_eval" not in block]
+    # test_milestone_command.py runs those that publish the milestones.
+    page = [
+        each
+        for each in blocks("guides/evaluation.md")
+        if "lm_eval" not in each[1] and "publish" not in each[1]
+    ]
     transcript = follow(page, tmp_path)
     (result,) = (json.loads(line) for line in transcript.of("--json").splitlines() if line.startswith("{"))
     last = events(tmp_path / "outputs/quickstart/island-0", "validation")[-1]

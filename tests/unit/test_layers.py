@@ -53,6 +53,7 @@ RANK = {
     "outer": 2,
     "address": 2,
     "listening": 2,
+    "user_command": 2,
     "durable": 1,
     "durations": 1,
     "errors": 1,

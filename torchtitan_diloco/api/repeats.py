@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import EXPORTED_BY, RECORD_FILE
+from torchtitan_diloco.checkpoint.model_record import AVERAGED, EXPORTED_BY, RECORD_FILE
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import as_written
 from torchtitan_diloco.config.parsing.islands import island_configs
@@ -129,7 +129,7 @@ def replace_export(old: Path, new: Path, overwrite: bool, inputs: Mapping[str, s
         raise UserError(
             f"output: {old} exists and holds another model; name a new folder, or give overwrite=True"
         )
-    if others := sorted(had - has):
+    if others := sorted(had - has - {AVERAGED}):
         raise UserError(
             f"output: {old} also holds {others[0]}, which would be lost; move that away, or name a new folder"
         )

@@ -28,6 +28,7 @@ class Evaluation:
         tokens: The number of tokens that were evaluated.
         step: The step of the checkpoint.
         sources: The loss on each source, by name.
+        averaged_steps: The steps of the milestones whose mean was evaluated; empty for a single model.
     """
 
     loss: float
@@ -35,6 +36,7 @@ class Evaluation:
     tokens: int
     step: int
     sources: dict[str, float]
+    averaged_steps: tuple[int, ...] = ()
 
 
 def _require_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
@@ -130,6 +132,7 @@ class Run:
         batch_size: int = 1,
         step: int | None = None,
         island: int | None = None,
+        average: int | Literal["auto"] | None = None,
     ) -> Evaluation:
         """Measure the held-out loss of the global model, as ``torchtitan-diloco eval`` does.
 
@@ -139,11 +142,14 @@ class Run:
             batch_size: Sequences per forward pass.
             step: The step of a checkpoint or milestone. By default, the latest.
             island: The island whose checkpoint is read. By default, the most advanced.
+            average: Use the mean of this many milestones, or with ``"auto"`` of those in the latest third of the run.
 
         Raises:
             UserError: There is no such checkpoint, or no held-out data.
         """
-        flags = self._flags(data=data, sequences=sequences, batch_size=batch_size, step=step, island=island)
+        flags = self._flags(
+            data=data, sequences=sequences, batch_size=batch_size, step=step, island=island, average=average
+        )
         result, _ = call("evaluate", {"flags": flags})
         sources = {name: Score(*score) for name, score in result["sources"].items()}
         total = Score(*result["total"])
@@ -153,6 +159,7 @@ class Run:
             tokens=total.tokens,
             step=result["step"],
             sources={name: score.loss for name, score in sources.items()},
+            averaged_steps=tuple(result["averaged_steps"]),
         )
 
     def export(
@@ -163,6 +170,7 @@ class Run:
         dtype: Literal["float32", "bfloat16"] = "float32",
         step: int | None = None,
         island: int | None = None,
+        average: int | Literal["auto"] | None = None,
         overwrite: bool = False,
     ) -> Path:
         """Export the global model, as ``torchtitan-diloco export`` does, and return the new folder's absolute path.
@@ -173,6 +181,7 @@ class Run:
             dtype: The data type of the tensors.
             step: The step of a checkpoint or milestone. By default, the latest.
             island: The island whose checkpoint is read. By default, the most advanced.
+            average: Use the mean of this many milestones, or with ``"auto"`` of those in the latest third of the run.
             overwrite: Replace an export of this package, unless the run reads it or it has files that the new one lacks.
 
         Raises:
@@ -183,7 +192,7 @@ class Run:
         output = Path(output).expanduser().absolute()
         from torchtitan_diloco.cli.export import is_export
 
-        flags = self._flags(format=format, dtype=dtype, step=step, island=island)
+        flags = self._flags(format=format, dtype=dtype, step=step, island=island, average=average)
         if not is_export(output):
             call("export", {"flags": [*flags, f"--output={output}"]})
             return output
@@ -206,6 +215,7 @@ class Run:
         seed: int = 0,
         step: int | None = None,
         island: int | None = None,
+        average: int | Literal["auto"] | None = None,
     ) -> str:
         """Return the prompt and the global model's continuation, as ``torchtitan-diloco generate`` does.
 
@@ -218,12 +228,18 @@ class Run:
             seed: Seed of that choice.
             step: The step of a checkpoint or milestone. By default, the latest.
             island: The island whose checkpoint is read. By default, the most advanced.
+            average: Use the mean of this many milestones, or with ``"auto"`` of those in the latest third of the run.
 
         Raises:
             UserError: There is no such checkpoint, or ``transformers`` is missing or cannot load the model.
         """
         flags = self._flags(
-            max_new_tokens=max_new_tokens, temperature=temperature, seed=seed, step=step, island=island
+            max_new_tokens=max_new_tokens,
+            temperature=temperature,
+            seed=seed,
+            step=step,
+            island=island,
+            average=average,
         )
         text, _ = call("generate", {"flags": flags, "prompt": prompt}, quiet=True)
         return str(text)

@@ -33,7 +33,12 @@ def evaluate(flags: list[str]) -> dict[str, Any]:
 
     options, _ = PARSER.parse(flags)
     checkpoint, total, sources = measure(options)
-    return {"step": checkpoint.step, "total": total, "sources": sources}
+    return {
+        "step": checkpoint.step,
+        "total": total,
+        "sources": sources,
+        "averaged_steps": checkpoint.averaged_steps,
+    }
 
 
 def export(flags: list[str]) -> dict[str, str]:

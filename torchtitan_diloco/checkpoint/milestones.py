@@ -12,6 +12,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -41,6 +42,8 @@ DISCARDED = "discarded"
 """Subfolder of ``FOLDER`` for the milestones of abandoned histories; never pruned."""
 MANIFEST = "milestone.json"
 FORMAT = 1
+IN_USE = "in-use"
+"""A file in ``FOLDER`` with the name of the milestone that ``milestones.command`` is working on, which is not pruned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,8 +230,11 @@ class MilestoneWriter:
     def _prune(self) -> None:
         found = milestones(self.folder)
         kept = thin_out([one.step for one in found], self._keep)
+        in_use = ""
+        with suppress(OSError, ValueError):
+            in_use = (self.folder / IN_USE).read_text()
         for one in found:
-            if one.step not in kept:
+            if one.step not in kept and one.path.name != in_use:
                 shutil.rmtree(set_aside(one.path), ignore_errors=True)
 
 

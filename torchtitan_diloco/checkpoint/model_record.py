@@ -27,6 +27,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.identity import Identity
 
 RECORD_FILE = "model_record.json"
+AVERAGED = "averaged.json"
+"""In an export of a mean of milestones, the file that names their steps."""
 EXPORTED_BY = {"exported_by": "torchtitan-diloco"}
 """Marks an export in safetensors files, which has no record. It stands in the metadata of their index."""
 TOKENIZER = "tokenizer"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import tyro
 
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
-from torchtitan_diloco.cli.export import select
+from torchtitan_diloco.cli.export import AverageOption, select
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.validation.held_out import overlap_warnings
@@ -42,6 +42,8 @@ class Eval:
     """The island whose checkpoint is read."""
     step: Annotated[int | None, shown("STEP", "the latest")] = None
     """Step of the checkpoint or milestone to evaluate."""
+    average: AverageOption = None
+    """Use the mean of the last N milestones, up to --step. `auto` takes those in the latest third of the steps so far."""
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
     config: Annotated[Path | None, shown("FILE", "RUN/config.toml, or the settings in the checkpoint")] = None
@@ -58,7 +60,9 @@ def measure(options: Eval) -> tuple["Checkpoint", Score, dict[str, Score]]:
     for flag, count in (("--sequences", options.sequences), ("--batch-size", options.batch_size)):
         if count is not None and count < 1:
             raise UserError(f"{flag}: must be at least 1, not {count}")
-    chosen, config = select(options.run, options.config, options.island, options.step, options.hub)
+    chosen, config = select(
+        options.run, options.config, options.island, options.step, options.hub, options.average
+    )
     from torchtitan_diloco.data.reading.held_out import HeldOutSet
 
     first = config.islands[0].id if config.islands else 0
@@ -84,10 +88,16 @@ def main(argv: list[str]) -> int:
     options, _ = PARSER.parse(argv)
     chosen, (loss, tokens), sources = measure(options)
     if options.json:
-        where = {"island": chosen.island, "step": chosen.step, "checkpoint": str(chosen.folder)}
+        where: dict[str, object] = {
+            "island": chosen.island,
+            "step": chosen.step,
+            "checkpoint": str(chosen.folder),
+        }
+        where |= {"averaged_steps": chosen.averaged_steps} if chosen.earlier else {}
         print(json.dumps({**scores(loss), "tokens": tokens, **source_fields(sources), **where}))
     else:
-        print(f"{describe(loss, chosen.step)}\n{tokens:,} tokens, checkpoint {chosen.folder}")
+        source = chosen.describe() if chosen.earlier else f"checkpoint {chosen.folder}"
+        print(f"{describe(loss, chosen.step)}\n{tokens:,} tokens, {source}")
         for name, score in sources.items() if len(sources) > 1 else ():
             print(f"  {name}: {with_perplexity(score.loss)}, {score.tokens:,} tokens")
     return 0

@@ -18,6 +18,7 @@ from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.units import size
 
 if TYPE_CHECKING:
+    from torchtitan_diloco.export.average import Average
     from torchtitan_diloco.export.checkpoints import Checkpoint
 
 FORMATS = {
@@ -26,6 +27,7 @@ FORMATS = {
     "safetensors": "tensors use TorchTitan's names",
 }
 """Usage hint for each format."""
+AverageOption = Annotated[int | Literal["auto"] | None, shown("N|auto", "no mean")]
 
 
 @dataclass(kw_only=True, slots=True)
@@ -53,6 +55,8 @@ class Export:
     """The island whose checkpoint is read."""
     step: Annotated[int | None, shown("STEP", "the latest")] = None
     """Step of the checkpoint or milestone to export."""
+    average: AverageOption = None
+    """Use the mean of the last N milestones, up to --step. `auto` takes those in the latest third of the steps so far."""
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
     config: Annotated[Path | None, shown("FILE", "RUN/config.toml, or the settings in the checkpoint")] = None
@@ -89,9 +93,16 @@ def is_export(folder: Path) -> bool:
 
 
 def select(
-    run: Path, file: Path | None, island: int | None, step: int | None, hub: bool
+    run: Path,
+    file: Path | None,
+    island: int | None,
+    step: int | None,
+    hub: bool,
+    average: "Average | None" = None,
 ) -> tuple["Checkpoint", RunConfig]:
     """Select a checkpoint. Without a TOML file, return the configuration in its record. Raises UserError."""
+    if isinstance(average, int) and average < 1:
+        raise UserError(f"--average: must be at least 1 or `auto`, not {average}")
     if is_run_file(run):
         run, given = run_folders(run, island)[0], run
         if file is None and not (run / "config.toml").is_file():  # which also has the overrides
@@ -103,6 +114,7 @@ def select(
         )
     has_file = _config_file(run, file, required=file is not None).is_file()
     config = run_config(run, file) if has_file else RunConfig()
+    from torchtitan_diloco.export.average import newest_mean
     from torchtitan_diloco.export.checkpoints import newest
 
     chosen = newest(run, config, island, step, hub)
@@ -111,6 +123,8 @@ def select(
         config = record.config(chosen.folder) if record and record.settings else run_config(run, file)
         if config.semi_sync.traits.standalone:  # --island must choose among several
             chosen = newest(run, config, island, step, hub)
+    if average:
+        chosen = newest_mean(run, config, island, step, hub, average)
     if chosen.caveat:
         print(f"warning: {chosen.caveat}", file=sys.stderr, flush=True)
     return chosen, config
@@ -130,7 +144,7 @@ def write_export(options: Export) -> RunConfig:
         raise UserError(f"--output: {to} exists; name a new folder")
     if not to.absolute().parent.is_dir():
         raise UserError(f"--output: there is no folder {to.absolute().parent}; create it, or name another")
-    chosen, config = select(run, options.config, options.island, options.step, options.hub)
+    chosen, config = select(run, options.config, options.island, options.step, options.hub, options.average)
     from torchtitan_diloco.export import export
 
     print(f"reading {chosen.describe()}", flush=True)

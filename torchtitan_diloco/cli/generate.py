@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import tyro
 
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
-from torchtitan_diloco.cli.export import is_export, select
+from torchtitan_diloco.cli.export import AverageOption, is_export, select
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
 
@@ -39,6 +39,8 @@ class Generate:
     """The island whose checkpoint is read."""
     step: Annotated[int | None, shown("STEP", "the latest")] = None
     """Step of the checkpoint or milestone."""
+    average: AverageOption = None
+    """Use the mean of the last N milestones, up to --step. `auto` takes those in the latest third of the steps so far."""
 
 
 PARSER = Parser[Generate]("generate", Generate)
@@ -57,10 +59,14 @@ def generate(options: Generate) -> str:
             'generate needs transformers; run `pip install -c constraints.txt ".[transformers]"` in the checkout'
         )
     if is_export(options.run):
-        if (options.island, options.step) != (None, None):
-            raise UserError(f"--island and --step: {options.run} is an export of one model; leave them out")
+        if (options.island, options.step, options.average) != (None, None, None):
+            raise UserError(
+                f"--average, --island and --step: {options.run} is an export of one model; leave them out"
+            )
         return _continue(options.run, options)
-    chosen, config = select(options.run, None, options.island, options.step, False)
+    chosen, config = select(options.run, None, options.island, options.step, False, options.average)
+    if chosen.earlier:
+        print(f"reading {chosen.describe()}", file=sys.stderr, flush=True)
     from torchtitan_diloco.export import export
 
     with interruptible(), TemporaryDirectory(prefix="torchtitan-diloco-") as scratch:

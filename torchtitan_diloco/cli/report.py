@@ -97,6 +97,7 @@ def main(argv: list[str]) -> int:
             *brief_grid(table, console.width, BRIEF),
             table.caption,
             *brief_grid(comparison.sources(), console.width),
+            *brief_grid(comparison.node_hours(), console.width),
             *warning_lines([*map(printable, skipped), *comparison.warnings()]),
         )
     )

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
+from torchtitan_diloco.checkpoint.milestone_command import SETTING, following, forget_command
+from torchtitan_diloco.checkpoint.milestones import FOLDER
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
@@ -21,7 +23,8 @@ from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.observe.logs import log_to_stderr
 from torchtitan_diloco.observe.tape import read_script
-from torchtitan_diloco.process import quick_imports
+from torchtitan_diloco.process import LAUNCHER_PID, quick_imports
+from torchtitan_diloco.user_command import require_program
 
 
 @dataclass(kw_only=True, slots=True)
@@ -69,12 +72,14 @@ def start(options: SyncerOptions, overrides: Sequence[str], unattended: bool = F
 
 
 def require_receivers(config: RunConfig, unattended: bool) -> None:
-    """Raise UserError for an unusable receiver of alerts, unless nobody is there to repair it."""
+    """Raise UserError for an unusable receiver of alerts or milestones, unless nobody is there to repair it."""
     with quick_imports():
         from torchtitan_diloco.net.alert_receivers import check_receivers
 
     try:
         check_receivers(config.alerts)
+        if config.milestones.command:
+            require_program(SETTING, config.milestones.command)
     except UserError as error:
         if not unattended:
             raise
@@ -137,6 +142,8 @@ def serve(
     run_id = os.environ.get(RUN_ID, config.job.name)
     mirrors = Mirrors(config.syncer, folder_of(config))
     claim(folder_of(config), run_id, config.job.name)
+    if not (config.milestones.command or LAUNCHER_PID in os.environ):
+        forget_command(folder_of(config) / FOLDER)
     limits = config.syncer.relay_quota_mb << 20, config.syncer.relay_expiry_s
     server = HubServer(
         host.strip("[]"),
@@ -182,7 +189,7 @@ def serve(
     if config.alerts.ping_file:
         server.service.beside.append(Pings(config.alerts).run)
     try:
-        with without_repeats(), mirrors.running():
+        with without_repeats(), mirrors.running(), following(config.milestones, folder_of(config) / FOLDER):
             server.run()
     except Fenced as fenced:
         raise Replaced(str(fenced)) from None

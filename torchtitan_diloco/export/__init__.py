@@ -1,5 +1,6 @@
 """Export a run's global parameters in TorchTitan or Hugging Face format."""
 
+import json
 import os
 import re
 from contextlib import suppress
@@ -10,7 +11,7 @@ from typing import Literal
 import torch
 
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.model_record import ModelRecord, trained_with_bos
+from torchtitan_diloco.checkpoint.model_record import AVERAGED, ModelRecord, trained_with_bos
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.atomic import appearing_folder
 from torchtitan_diloco.data.reading.chat import EARLIER, chat_file
@@ -104,6 +105,8 @@ def export(
                     chat == "transformers",
                 )
                 done.for_transformers = (folder / "config.json").is_file()
+            if checkpoint.earlier:
+                (folder / AVERAGED).write_text(json.dumps({"steps": checkpoint.averaged_steps}) + "\n")
             done.bytes = sum(file.stat().st_size for file in files_below(folder))
     except OSError as error:
         raise unwritable(to, error, "--output") from None

@@ -40,6 +40,7 @@ from torchtitan_diloco.outer.rollback import generation_of, is_discarded, rollba
 
 AT_ONCE = 1 << 24
 """Values that are read at once."""
+AVERAGED_AT_ONCE = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +50,8 @@ class Checkpoint:
     Attributes:
         island: The island that wrote it; None for the hub, or if that is unknown.
         fallback: For a milestone, a checkpoint of the same run, if there is one.
-        caveat: Why this is known not to be the run's newest or final model; "" if nothing says so.
+        caveat: A warning, such as why this is known not to be the run's newest or final model.
+        earlier: If a mean of milestones is asked for, the others in it, oldest first. See ``export.average``.
     """
 
     island: int | None
@@ -60,8 +62,18 @@ class Checkpoint:
     milestone: Milestone | None = None
     fallback: "Checkpoint | None" = None
     caveat: str = ""
+    earlier: tuple["Checkpoint", ...] = ()
+
+    @property
+    def averaged_steps(self) -> list[int]:
+        """The steps of the milestones in the mean; empty for a single model."""
+        return [one.step for one in (*self.earlier, self) if self.earlier]
 
     def describe(self) -> str:
+        if self.earlier:
+            return (
+                f"the mean of the milestones of steps {_listed(self.averaged_steps)} in {self.folder.parent}"
+            )
         if self.milestone is None and self.island is None:
             return f"the checkpoint {self.folder}"
         if self.milestone is None:
@@ -154,9 +166,36 @@ def _select(run: Path, config: RunConfig, island: int | None, step: int | None, 
         if island is not None or step is not None or hub:
             raise UserError(f"RUN: {run} is a single milestone; remove --island, --step and --hub")
         try:
-            return _complete(_of_milestone(None, read_milestone(run)), None)
+            return with_fallback(_of_milestone(None, read_milestone(run)), None)
         except ValueError as error:
             raise UserError(f"RUN: the milestone {run} cannot be used: {error}") from None
+    found, kept = stored_states(run, config, island, hub)
+    # Use save order: after a rewind, a higher step may belong to discarded history.
+    fitting: dict[int | None, Checkpoint] = {}
+    for checkpoint in () if hub else found:
+        if step in (None, checkpoint.step):
+            fitting.setdefault(checkpoint.island, checkpoint)
+    if fitting:
+        return max(fitting.values(), key=Checkpoint.rank)
+    if matching := [one for one in kept if step in (None, one.step)]:
+        return with_fallback(max(matching, key=Checkpoint.rank), found[0] if found else None)
+    steps = _listed(one.step for one in (kept if hub else [*found, *kept]))
+    raise UserError(
+        f"--step: {_whose(run, island, hub)} has no checkpoint of step {step}; available steps: {steps}"
+    )
+
+
+def stored_states(
+    run: Path, config: RunConfig, island: int | None, hub: bool
+) -> tuple[list[Checkpoint], list[Checkpoint]]:
+    """Return the checkpoints and the milestones that no rollback has discarded. Raises UserError if there are none.
+
+    With ``hub``, the milestones are only the hub's. If ``run`` is a milestone, these are the states beside it.
+    """
+    if is_milestone(run):
+        place = run.resolve().parent
+        found = _complete_checkpoints(place.parent, None)
+        return found, [_of_milestone(None, one) for one in milestones(place)]
     if hub and island is not None:
         raise UserError("--hub cannot be combined with --island; remove one of them")
     at_hub = _hub_milestones(run, config) if island is None else []
@@ -178,20 +217,13 @@ def _select(run: Path, config: RunConfig, island: int | None, step: int | None, 
     rollbacks = [*requested_rollbacks(run), *(each for state in states for each in rollbacks_of(state))]
     survives = lambda one: not (one.anchors and is_discarded(one.outer["outer"], rollbacks))
     found, kept, at_hub = (list(filter(survives, each)) for each in (found, kept, at_hub))
-    whose = f"the hub of {run}" if hub else f"island {island} of {run}" if island is not None else str(run)
     if not found and not kept:
-        raise UserError(f"RUN: {whose} has no complete checkpoint")
-    # Use save order: after a rewind, a higher step may belong to discarded history.
-    fitting: dict[int | None, Checkpoint] = {}
-    for checkpoint in () if hub else found:
-        if step in (None, checkpoint.step):
-            fitting.setdefault(checkpoint.island, checkpoint)
-    if fitting:
-        return max(fitting.values(), key=Checkpoint.rank)
-    if matching := [one for one in (at_hub if hub else kept) if step in (None, one.step)]:
-        return _complete(max(matching, key=Checkpoint.rank), found[0] if found else None)
-    steps = _listed(one.step for one in (at_hub if hub else [*found, *kept]))
-    raise UserError(f"--step: {whose} has no checkpoint of step {step}; available steps: {steps}")
+        raise UserError(f"RUN: {_whose(run, island, hub)} has no complete checkpoint")
+    return found, at_hub if hub else kept
+
+
+def _whose(run: Path, island: int | None, hub: bool) -> str:
+    return f"the hub of {run}" if hub else f"island {island} of {run}" if island is not None else str(run)
 
 
 def _complete_checkpoints(folder: Path, island: int | None) -> list[Checkpoint]:
@@ -261,7 +293,8 @@ def _of_milestone(island: int | None, milestone: Milestone) -> Checkpoint:
     return Checkpoint(island, milestone.step, milestone.path, milestone.files, outer, milestone)
 
 
-def _complete(chosen: Checkpoint, fallback: Checkpoint | None) -> Checkpoint:
+def with_fallback(chosen: Checkpoint, fallback: Checkpoint | None) -> Checkpoint:
+    """Return a milestone that is ready to be read. Raises UserError if it lacks files."""
     assert chosen.milestone is not None
     chosen.milestone.require_files()
     return replace(chosen, fallback=fallback)
@@ -297,10 +330,11 @@ def _outer(folder: Path) -> dict[str, Any]:
 
 
 class Anchors:
-    """The global parameters in a checkpoint, read from the disk tensor by tensor."""
+    """The global parameters in a checkpoint, or their mean with its ``earlier`` ones, read from the disk piece by piece."""
 
     def __init__(self, checkpoint: Checkpoint, fragments: Sequence[Fragment]) -> None:
         """Verify the anchors. Raises UserError if a fragment is missing or does not match its digest."""
+        self._earlier = [Anchors(one, fragments) for one in checkpoint.earlier]
         self._files: dict[str, Path] = {}
         self._pieces: dict[str, list[tuple[int, Piece]]] = {}
         for fragment in fragments:
@@ -338,7 +372,25 @@ class Anchors:
         """Fill a whole tensor with the values of the parameter ``name``."""
         for fragment, piece in self._pieces[name]:
             target = (tensor[piece.start : piece.stop] if piece.spec.shape else tensor).view(-1)
-            offset = 0
-            for values in self._read(fragment, piece.offset, piece.offset + piece.numel):
-                target[offset : offset + values.numel()].copy_(values)
-                offset += values.numel()
+            try:
+                (self._fill_mean if self._earlier else self._fill)(target, fragment, piece.offset)
+            except FileNotFoundError as error:
+                raise UserError(
+                    f"RUN: the run has pruned a checkpoint or milestone that was being read ({error}); repeat the command"
+                ) from error
+
+    def _fill(self, target: torch.Tensor, fragment: int, start: int) -> None:
+        offset = 0
+        for values in self._read(fragment, start, start + target.numel()):
+            target[offset : offset + values.numel()].copy_(values)
+            offset += values.numel()
+
+    def _fill_mean(self, target: torch.Tensor, fragment: int, start: int) -> None:
+        """Sum in float64, so that the mean is rounded only once. The memory does not depend on the number of milestones."""
+        for index, part in enumerate(target.split(AVERAGED_AT_ONCE)):
+            total = torch.zeros_like(part, dtype=torch.float64)
+            values = torch.empty_like(part, dtype=torch.float32)
+            for anchors in (*self._earlier, self):
+                anchors._fill(values, fragment, start + index * AVERAGED_AT_ONCE)
+                total += values
+            part.copy_(total / (len(self._earlier) + 1))

@@ -42,7 +42,7 @@ RUN = Purpose(
     skips=(checks.sites, checks.added_edition, *_FILES),
 )
 PLAN = Purpose(skips=(*_FILES, checks.placeholders, checks.estimates))
-HUB_HOST = Purpose(skips=(*_FILES, checks.callbacks))
+HUB_HOST = Purpose(skips=(*_FILES, checks.callbacks, checks.milestone_command))
 SUBMIT = Purpose(
     stops_at=(*_FATAL_ANYWHERE, checks.corpora, checks.callbacks),
     skips=(checks.hub_files,),

@@ -5,6 +5,7 @@ from contextlib import suppress
 from urllib.parse import urlsplit
 
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+from torchtitan_diloco.checkpoint.milestone_command import SETTING, runs_at_island
 from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island, island_configs
@@ -36,6 +37,7 @@ from torchtitan_diloco.planning.length import estimated_clock_warnings
 from torchtitan_diloco.planning.model_size import known_shape, parameter_count
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.network import broken_transport, sites_of
+from torchtitan_diloco.user_command import require_program
 
 
 class Subject:
@@ -191,6 +193,15 @@ def callbacks(run: Subject) -> Iterator[str]:
         yield error.with_severity("warning") if may_differ else error
 
 
+def milestone_command(run: Subject) -> Iterator[str]:
+    """Look for the program on the machine of the island that runs it. The hub looks for its own when it starts."""
+    for view in filter(runs_at_island, run.views):
+        try:
+            require_program(SETTING, view.milestones.command)
+        except UserError as error:
+            yield Finding.of(error).with_severity("warning")  # the job's environment may have it
+
+
 def branch(run: Subject) -> Iterable[str]:
     return initial_load_warnings(run.resolved.config)
 
@@ -233,6 +244,7 @@ ALL: tuple[Check, ...] = (
     island_files,
     hub_files,
     callbacks,
+    milestone_command,
     documents,
     branch,
     initial_weights,

@@ -11,7 +11,9 @@ from pathlib import Path
 from cryptography import x509
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.disk_space import little_space
+from torchtitan_diloco.checkpoint.milestone_command import ALERT, failure_in
 from torchtitan_diloco.hub.backlog import Backlog
 from torchtitan_diloco.hub.core.run import REMEMBERED, HubRun
 from torchtitan_diloco.hub.spool_mirrors import failing_mirrors
@@ -94,6 +96,7 @@ class HubHealth:
             "site_behind": self._backlog.slow_sites if self._backlog else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),
+            ALERT: self._folder and failure_in(self._folder / milestones.FOLDER),
         }
         alerts = {kind: PREFIX + text for kind, text in found.items() if text}
         for kind in alerts.keys() - self._alerts.keys():

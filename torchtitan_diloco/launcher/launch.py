@@ -13,6 +13,8 @@ import tomli_w
 from rich.console import Console
 
 from torchtitan_diloco import findings
+from torchtitan_diloco.checkpoint import milestones
+from torchtitan_diloco.checkpoint.milestone_command import LOG, SETTING, failure_in, following
 from torchtitan_diloco.config.load import Resolved, to_toml
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
@@ -54,6 +56,7 @@ from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.outer.slots import own_steps
 from torchtitan_diloco.process import adopt_orphans
+from torchtitan_diloco.user_command import require_program
 
 DEVICE_DEFAULTS = ("training.mixed_precision_param",)
 """Settings that the trainer adapts to the device unless the user sets them."""
@@ -164,6 +167,8 @@ def launch(request: Request, edges: Dependencies) -> int:
     require_hub_files(config, request.ranks)
     require_expanded(config, [WEBHOOK])
     receivers_of(config.alerts)
+    if config.milestones.command:
+        require_program(SETTING, config.milestones.command)
     gpus = divide(visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl")
     meeting = rendezvous_of(config)
     if meeting is not None:
@@ -290,7 +295,14 @@ def _supervise(
     header = (
         f"run folder {folder} | {f'{meeting.name} {address}' if meeting is not None else 'no Lighthouse'}"
     )
-    with View(console, islands, header=header, steps=_last_steps(config, request.ranks)) as view:
+    # The hub stops with the islands, so this process runs the hub's milestones.command.
+    has_milestones = server is not None and config.hub_holds_model and config.milestones.command
+    place = folder_of(config) / milestones.FOLDER
+    commands = following(config.milestones, place) if has_milestones else nullcontext()
+    with (
+        View(console, islands, header=header, steps=_last_steps(config, request.ranks)) as view,
+        commands as finish,
+    ):
         alerts = AlertFeed(folder, view.tell)
         pushed = LocalAlerts(config, folder, islands, view.tell) if config.alerts.has_receiver else None
 
@@ -326,6 +338,11 @@ def _supervise(
             unsaved = server.stop() if server is not None else None
             if pushed is not None:
                 pushed.close()
+        if finish is not None and not edges.stop.count:
+            view.tell(f"waiting for milestones.command, whose output is in {place / LOG}")
+            finish(lambda: edges.stop.count)
+            if failure := failure_in(place):
+                view.tell(failure)
     agreement = anchor_agreement({island.number: island.figures for island in islands})
     print_closing(console, islands, agreement, folder)
     if server is not None and server.mistake:

@@ -61,6 +61,7 @@ def hub(folder: Path) -> Kind:
         word for key in ("cert", "key", "tokens", "worker_urls") for word in (f"--syncer.{key}", "")
     ]
     without_alerts = ["--alerts.webhook_file", "", "--alerts.command", ""]  # `run` sends them
+    without_alerts += ["--milestones.command", ""]  # and runs this
     without_alerts += ["--alerts.ping_file", ""]  # its pings would hide the death of the real hub
     without_mirrors = ["--syncer.mirrors", "[]"]  # they would delete the real hub's replies at the sites
     return Kind(

@@ -3,8 +3,6 @@
 import html
 import os
 import re
-import shutil
-import signal
 import ssl
 import subprocess
 from collections.abc import Callable
@@ -22,6 +20,7 @@ from torchtitan_diloco.net.http_client import make_client
 from torchtitan_diloco.observe.logs import hush_clients
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.tables import printable
+from torchtitan_diloco.user_command import program_of, require_program, run_command
 
 WEBHOOK, COMMAND = "alerts.webhook_file", "alerts.command"
 PING = "alerts.ping_file"
@@ -68,13 +67,9 @@ def receivers_of(config: AlertsConfig, show_output: bool = False, check: bool = 
             _read_url(config.webhook_file)
         found[WEBHOOK] = partial(_post, config.webhook_file, config.timeout_s)
     if config.command:
-        program = os.path.expanduser(config.command[0])
-        if check and shutil.which(program) is None:
-            raise UserError(
-                f"{COMMAND}: its first word is not an executable program on this machine; write the program and each "
-                'argument as a string of its own, such as ["mail", "-s", "training", "you@example.org"]'
-            )
-        found[COMMAND] = partial(_run, [program, *config.command[1:]], config.timeout_s, show_output)
+        if check:
+            require_program(COMMAND, config.command)
+        found[COMMAND] = partial(_run, config.command, config.timeout_s, show_output)
     return found
 
 
@@ -150,26 +145,7 @@ def _run(command: list[str], timeout_s: float, show_output: bool, message: Messa
         for name, value in fields.items()
     }
     output = None if show_output else subprocess.DEVNULL
-    try:
-        with subprocess.Popen(
-            command,
-            stdin=subprocess.PIPE,
-            stdout=output,
-            stderr=output,
-            env=environment,
-            start_new_session=True,
-        ) as process:
-            try:
-                process.communicate(f"{message.line()}\n".encode(), timeout_s)
-            finally:
-                if process.returncode is None:
-                    os.killpg(process.pid, signal.SIGKILL)
-        if process.returncode == 0:
-            return
-        problem = f"ended with code {process.returncode}"
-    except subprocess.TimeoutExpired:
-        problem = f"was killed after {timeout_s:g} s (alerts.timeout_s)"
-    except (OSError, ValueError) as error:
-        problem = f"cannot be started ({_cause(error)})"
-    remedy = "" if show_output else "; `torchtitan-diloco alerts test` shows its output"
-    raise UserError(f"{COMMAND}: {command[0]} {problem}{remedy}")
+    timeout = "alerts.timeout_s", timeout_s
+    if problem := run_command(command, environment, timeout, text=f"{message.line()}\n", output=output):
+        remedy = "" if show_output else "; `torchtitan-diloco alerts test` shows its output"
+        raise UserError(f"{COMMAND}: {program_of(command)} {problem}{remedy}")

@@ -120,6 +120,13 @@ def fork_between(mine: State, theirs: State) -> Fork | None:
     return Fork(tuple(versions), slot, bool(takeover and takeover.is_automatic))
 
 
+def is_ancestor(earlier: State, later: State) -> bool:
+    """Return whether ``later`` has all commits of ``earlier``, as far as is known. A state is its own ancestor."""
+    if generation_of(earlier) > generation_of(later) or was_discarded(earlier, later):
+        return False
+    return fork_between({**earlier, "rollbacks": later.get("rollbacks", ())}, later) is None
+
+
 def _beginning(state: State) -> str:
     """Return the weights that a state must have begun from, or "" if any will do."""
     origin = origin_of(state)

@@ -9,11 +9,15 @@ from torchtitan_diloco.config.parsing.times import epoch_seconds
 from torchtitan_diloco.config.schema.outer import merge_weight
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.exchange.hub_client.reporter import Reporter
+from torchtitan_diloco.island.lifecycle.walltime import QUEUED
 from torchtitan_diloco.net.report_sender import has_hub
 from torchtitan_diloco.observe.events import JOBS_LEFT, Trace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import own_steps
+from torchtitan_diloco.process import LAUNCHER_PID
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+
+JOB_NODES = "DILOCO_JOB_NODES"
 
 
 def site_name(config: IslandTrainerConfig) -> str:
@@ -41,7 +45,18 @@ def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
         "jobs_left": int(jobs) if (jobs := os.environ.get(JOBS_LEFT, "")).isdecimal() else None,
         "run_steps": steps,
         "last_step": steps and own_steps(steps, config.semi_sync.sync_every, own_sync_every),
+        **_allocation(),
     }
+
+
+def _allocation() -> dict[str, Any]:
+    """Describe the island's Slurm job. The islands of `run` share theirs, so none of them is billed for it."""
+    # Our batch script sets SLURM_JOB_NUM_NODES to the nodes that train, which may be fewer than it holds.
+    nodes = os.environ.get(JOB_NODES) or os.environ.get("SLURM_JOB_NUM_NODES", "")
+    if LAUNCHER_PID in os.environ or not nodes.isdecimal():
+        return {}
+    began = os.environ.get(QUEUED, "").partition(" ")[2] or os.environ.get("SLURM_JOB_START_TIME", "")
+    return {"nodes": int(nodes), "job_start": epoch_seconds(began)}
 
 
 def start_reporter(config: IslandTrainerConfig, run_id: str, trace: Trace) -> Reporter | None:

@@ -1,6 +1,6 @@
 """The TOML section for milestones."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(kw_only=True, slots=True)
@@ -13,3 +13,10 @@ class MilestonesConfig:
     state at any interval."""
     keep: int = 6
     """Number of milestones kept; older ones are spaced further apart. 0 = all."""
+    command: list[str] = field(default_factory=list)
+    """Program and arguments, run without a shell for each new milestone, with `DILOCO_MILESTONE_PATH` and
+    `DILOCO_MILESTONE_STEP` in its environment. The hub runs it if it holds the model, and otherwise one island does."""
+    island: int = 0
+    """The island that runs the command if no hub does."""
+    timeout_s: float = 21600.0
+    """Seconds after which the command is killed."""

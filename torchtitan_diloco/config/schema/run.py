@@ -120,6 +120,11 @@ class RunConfig:
         return self.table_ids or range(self.semi_sync.num_islands)
 
     @property
+    def hub_holds_model(self) -> bool:
+        """Whether a hub has the global model, and so keeps milestones of its own."""
+        return self.transport.traits.uses_hub and self.semi_sync.traits.shared_anchor
+
+    @property
     def island_sync_every(self) -> int:
         """This island's sync interval: its own if it has one, or else the run's."""
         return self.island.own_sync_every or self.semi_sync.sync_every

@@ -251,6 +251,8 @@ RANGES: dict[str, Range] = {
     "syncer.worker_urls": URLS,
     "milestones.interval": AT_LEAST_0,
     "milestones.keep": _least(2, 0),
+    "milestones.island": AT_LEAST_0,
+    "milestones.timeout_s": SECONDS,
     "alerts.ping_interval_s": SECONDS,
     "alerts.timeout_s": SECONDS,
     "alerts.queue_s": SECONDS,

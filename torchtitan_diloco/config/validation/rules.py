@@ -427,6 +427,15 @@ RULES: tuple[Rule, ...] = (
         "their checkpoints; if this file is for a hub, set hub.dir instead",
     ),
     _rule(
+        "milestones.command milestones.interval transport.kind semi_sync.method",
+        lambda command, interval, kind, method: (
+            not command
+            or interval
+            or (transport_traits(kind).uses_hub and method_traits(method).shared_anchor)
+        ),
+        "would never run, because this run keeps no milestones; set milestones.interval",
+    ),
+    _rule(
         "lighthouse.heartbeat_interval_s lighthouse.heartbeat_timeout_s",
         lambda beat, silence: beat < silence,
         "({0} s) must be less than lighthouse.heartbeat_timeout_s ({1} s)",

@@ -268,6 +268,13 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
         )
     if not c.milestones.interval and not origins["milestones.keep"].startswith(DEFAULT):
         found.append(Finding("milestones.keep: has no effect without milestones.interval", "remove it"))
+    if c.milestones.command and not c.hub_holds_model and c.milestones.island not in c.island_ids:
+        found.append(
+            Finding(
+                f"milestones.command: island {c.milestones.island} is to run it, but is not one of this file's islands",
+                "set milestones.island",
+            )
+        )
     if any("://" in word for word in c.alerts.command):
         found.append(
             Finding(

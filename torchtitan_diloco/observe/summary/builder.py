@@ -25,6 +25,7 @@ from torchtitan_diloco.observe.summary.model import (
     Summary,
     Totals,
 )
+from torchtitan_diloco.observe.summary.node_time import NodeMeter
 from torchtitan_diloco.observe.summary.series import Series
 from torchtitan_diloco.observe.summary.stalls import StallMeter
 from torchtitan_diloco.observe.tokens import TokenCounts
@@ -60,12 +61,19 @@ class SummaryBuilder:
         self._job_end: float | None = None  # the deadline in the latest `start` event
         self._delay = DelayMeter(island)
         self._stalls = StallMeter(island)
+        self._nodes = NodeMeter()
 
     def add(self, events: Iterable[records.Record]) -> None:
         group: Any
         for kind, group in groupby(events, type):
             if kind is records.Inner:
-                self._inner(list(group))
+                steps = list(group)
+                self._inner(steps)
+                self._nodes.add(steps[-1], self.summary)
+                continue
+            if kind is records.Job:  # it says nothing about the island's state
+                for event in group:
+                    self._nodes.add(event, self.summary)
                 continue
             if kind is records.Account:  # written within a step, so its time would hide a gap between steps
                 for event in group:
@@ -90,7 +98,9 @@ class SummaryBuilder:
             handle = getattr(self, HANDLERS[kind])
             for event in group:
                 handle(event, self._advance(event))
+                self._nodes.add(event, self.summary)
         self._delay.update(self.summary)
+        self._nodes.update(self.summary)
         self.summary.lasting_stall = self._stalls.finding
 
     def _advance(self, event: records.Record) -> float:

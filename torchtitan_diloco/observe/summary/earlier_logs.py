@@ -82,6 +82,8 @@ def _continued(past: Summary, now: Summary) -> Summary:
         merge_t=later(now.merge_t),
         resumed_t=later(now.resumed_t),
         repeated_s=past.repeated_s + now.repeated_s,
+        node_s=past.node_s + now.node_s,
+        trained_node_s=past.trained_node_s + now.trained_node_s,
         repeated_tokens=past.repeated_tokens + now.repeated_tokens,
         failed_slots=past.failed_slots + now.failed_slots,
         skipped_steps=past.skipped_steps + now.skipped_steps,

@@ -142,6 +142,8 @@ class Summary(Struct):
             budget, and before 0.6.0.
         rollback_times: When the island followed each of the ``rollbacks``.
         log_origin: The ``origin`` of the island's current log, if the summary also covers logs that the island has lost.
+        nodes: Those of its latest Slurm job; 0 outside Slurm, and before 0.8.0.
+        node_s, trained_node_s: The node-seconds of its Slurm jobs, and those of them in which it trained.
     """
 
     origin: float | None = None
@@ -227,6 +229,9 @@ class Summary(Struct):
     lasting_stall: str = ""
     stride: float = 0.0
     log_origin: float | None = None
+    nodes: int = 0
+    node_s: float = 0.0
+    trained_node_s: float = 0.0
 
     def delay_share(self) -> float | None:
         """Return the delay as a share of the sync interval. It exceeds 1 if the island misses rounds."""

@@ -32,6 +32,15 @@ class Start(Record):
     overlap: int = 0
     run_steps: int | None = None
     last_step: int | None = None
+    nodes: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    job_start: float | None = None
+
+
+class Job(Record):
+    """The end of a Slurm job, from its batch script."""
+
+    nodes: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    job_start: float | None = None
 
 
 class Join(Record):
@@ -179,6 +188,7 @@ class End(Record):
 Known = (
     Start | Join | Rewind | Inner | Validation | Round | Outlier | Amend | Account | Budget | Alert | Consensus
     | Waiting | Heal | Checkpoint | Milestone | Branch | Drain | Leave | Error | End | Skip | Guard | Mixture | Unmerged
+    | Job
 )  # fmt: skip
 _TYPES = {kind.__struct_config__.tag: kind for kind in get_args(Known)}
 KINDS = frozenset(_TYPES)

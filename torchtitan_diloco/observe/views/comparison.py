@@ -9,10 +9,11 @@ from torchtitan_diloco.observe.summary.clocks import hub_zero
 from torchtitan_diloco.observe.summary.model import Fault, Run
 from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation, source_table
+from torchtitan_diloco.observe.views.node_hours import node_table
 from torchtitan_diloco.observe.views.page import Json, axis, chart, content, line, table
 from torchtitan_diloco.observe.views.progress import Point, Progress
 from torchtitan_diloco.observe.views.states import state_of
-from torchtitan_diloco.observe.views.status import warnings_of
+from torchtitan_diloco.observe.views.status import run_status, warnings_of
 from torchtitan_diloco.observe.views.tables import (
     Column,
     Row,
@@ -70,6 +71,10 @@ class Comparison:
     def sources(self) -> Table:
         return source_table([one.run for one in self._runs])
 
+    def node_hours(self) -> Table:
+        rows = [{"run": one.run.name, **row} for one in self._runs for row in run_status(one.run)["islands"]]
+        return node_table(rows, first=DECISION[:1])
+
     def faults(self) -> Table:
         caption = "Recovery ends at the island's next logged step, or when the hub is back."
         rows = [row for row in self._interruptions() if not _is_requested(row)]
@@ -124,7 +129,7 @@ class Comparison:
 
     def page(self, more: Sequence[Table] = ()) -> Json:
         timelines = [RunCharts(one.run).timeline(f"Timeline: {one.run.name}") for one in self._runs]
-        sources = [table(found)] if (found := self.sources()).rows else []
+        sources = [table(found) for found in (self.sources(), self.node_hours()) if found.rows]
         panels = [
             table(self.decision()),
             *map(table, more),
@@ -141,6 +146,7 @@ class Comparison:
     def csv_files(self) -> dict[str, str]:
         """Return the CSV documents, by the suffix of their file names."""
         decision, sources = self.decision().rows, self.sources().rows
+        nodes = self.node_hours()
         curves = [
             {"run": one.run.name, "metric": metric} | point._asdict()
             for one in self._runs
@@ -152,6 +158,11 @@ class Comparison:
             "-curves": to_csv(["run", "metric", *Point._fields], curves),
             "-faults": to_csv([column.key for column in FAULTS], self._interruptions()),
             **({"-sources": to_csv(list(sources[0]), sources)} if sources else {}),
+            **(
+                {"-node-hours": to_csv([each.key for each in nodes.columns], nodes.rows)}
+                if nodes.rows
+                else {}
+            ),
         }
 
     def _row(self, one: Progress) -> Row:

@@ -10,6 +10,7 @@ from torchtitan_diloco.observe.summary.clocks import hub_zero, start_times
 from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Summary, Totals
 from torchtitan_diloco.observe.summary.series import Series
 from torchtitan_diloco.observe.views.alerts import alert_line
+from torchtitan_diloco.observe.views.node_hours import node_table
 from torchtitan_diloco.observe.views.page import Json, axis, chart, content, label, line, table
 from torchtitan_diloco.observe.views.states import state_of
 from torchtitan_diloco.observe.views.status import (
@@ -47,8 +48,7 @@ def dashboard(run: Run) -> Json:
     status, charts = run_status(run), RunCharts(run)
     islands = table(status_table(status)) | {"notes": island_notes(status)}
     panels = [islands, charts.timeline(), *charts.curves(), charts.lost_time()]
-    if (tokens := token_table(status)).rows:
-        panels.insert(2, table(tokens))
+    panels[2:2] = [table(each) for each in (token_table(status), node_table(status["islands"])) if each.rows]
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
     page = content(run.name, headline(status, with_progress=False), [*alerts, *remarks(status)], panels)
     return page | {"alerts": len(alerts), "verdict": status["verdict"]}

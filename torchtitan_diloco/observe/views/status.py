@@ -9,6 +9,7 @@ from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, IslandReport
 from torchtitan_diloco.observe.summary.series import Timeline
 from torchtitan_diloco.observe.views import budget, held_out, tokens
 from torchtitan_diloco.observe.views.alerts import alerts_of, find_alerts
+from torchtitan_diloco.observe.views.node_hours import node_fields
 from torchtitan_diloco.observe.views.shares import RecentMerges
 from torchtitan_diloco.observe.views.states import is_finished, job_ended_at, state_of, unmerged_s
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, filled, loss, percent
@@ -82,7 +83,12 @@ def run_status(run: Run) -> dict[str, Any]:
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],
         "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
     }
-    return status | {"verdict": verdict_of(run, status)}
+    verdict = verdict_of(run, status)
+    status["islands"] = [
+        {**row, **node_fields(run.islands[row["id"]].summary, row["state"], verdict["time_left_s"])}
+        for row in islands
+    ]
+    return status | {"verdict": verdict}
 
 
 def _figures(report: IslandReport) -> dict[str, Any]:

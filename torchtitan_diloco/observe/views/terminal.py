@@ -11,6 +11,7 @@ from rich.text import Text
 
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.held_out import island_table
+from torchtitan_diloco.observe.views.node_hours import node_table
 from torchtitan_diloco.observe.views.status import headline, island_notes, remarks, status_table, token_table
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, filled, loss, printable
 from torchtitan_diloco.observe.views.verdict import FINISHED, NEEDS_ATTENTION
@@ -53,7 +54,7 @@ def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
     notes = [*totals, *_latest_validation(status), *island_notes(status)]
     return Group(
         Text(printable(f"{status['run']}: {verdict['text']}"), f"bold {STYLES[verdict['state']]}"),
-        *(_all_tables(status, width) if details else brief_grid(status_table(status), width, BRIEF)),
+        *(_all_tables(status, width) if details else _brief_tables(status, width)),
         "",
         *(Text(printable(note)) for note in notes),
         *warning_lines(remarks(status)),
@@ -64,8 +65,18 @@ def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
     )
 
 
+def _brief_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
+    yield from brief_grid(status_table(status), width, BRIEF)
+    yield from brief_grid(node_table(status["islands"]), width)
+
+
 def _all_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
-    for table in (status_table(status), token_table(status), island_table(status)):
+    for table in (
+        status_table(status),
+        token_table(status),
+        node_table(status["islands"]),
+        island_table(status),
+    ):
         if table.rows:
             yield from grids(table.columns, table.rows, width)
             yield from filter(None, [table.caption])

@@ -1,0 +1,63 @@
+"""Run a command that the user has configured. No shell interprets its words or its variables."""
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from typing import IO
+
+from torchtitan_diloco.errors import UserError
+
+
+def program_of(command: Sequence[str]) -> str:
+    return os.path.expanduser(command[0])
+
+
+def require_program(setting: str, command: Sequence[str]) -> None:
+    """Raise UserError if this machine cannot start the command."""
+    if shutil.which(program_of(command)) is None:
+        raise UserError(
+            f"{setting}: its first word is not an executable program on this machine; write the program and each "
+            'argument as a string of its own, such as ["mail", "-s", "training", "you@example.org"]'
+        )
+
+
+def run_command(
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    timeout: tuple[str, float],
+    *,
+    text: str = "",
+    output: IO[bytes] | int | None = None,
+    on_start: Callable[[int], None] = lambda pid: None,
+) -> str:
+    """Block until the command has ended. Return what went wrong, or "".
+
+    Args:
+        timeout: The name and the value of the setting after which the command's whole process group is killed.
+        text: Its standard input.
+        output: Receives its standard output and standard error.
+        on_start: Gets its process id, which is also that of its process group.
+    """
+    setting, timeout_s = timeout
+    try:
+        with subprocess.Popen(
+            [program_of(command), *command[1:]],
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            env=environment,
+            start_new_session=True,
+        ) as process:
+            try:
+                on_start(process.pid)
+                process.communicate(text.encode(), timeout_s)
+            finally:
+                if process.returncode is None:
+                    os.killpg(process.pid, signal.SIGKILL)
+    except subprocess.TimeoutExpired:
+        return f"was killed after {timeout_s:g} s ({setting})"
+    except (OSError, ValueError) as error:  # whose text may quote a secret argument
+        return f"cannot be started ({getattr(error, 'strerror', None) or type(error).__name__})"
+    return f"ended with code {process.returncode}" if process.returncode else ""
