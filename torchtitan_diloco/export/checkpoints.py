@@ -194,8 +194,9 @@ def stored_states(
     """
     if is_milestone(run):
         place = run.resolve().parent
-        found = _complete_checkpoints(place.parent, None)
-        return found, [_of_milestone(None, one) for one in milestones(place)]
+        return _complete_checkpoints(place.parent, None), [
+            _of_milestone(None, one) for one in milestones(place)
+        ]
     if hub and island is not None:
         raise UserError("--hub cannot be combined with --island; remove one of them")
     at_hub = _hub_milestones(run, config) if island is None else []
