@@ -91,6 +91,10 @@ class HubRefusal(UserError):
     """The hub rejects this island, or the island distrusts the hub. The settings of either one may be wrong."""
 
 
+class RunRepeated(UserError):
+    """The island's checkpoints belong to an earlier run, which has been started again under its name."""
+
+
 class Resumable(Exception):
     """Stopped early with durable state (walltime, drain); commands exit 75."""
 

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import Resumable, RunRepeated, UserError
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.semi_sync.entry_gateway import EntryGateway
@@ -234,6 +234,8 @@ class Entry:
         if may_have_peers:
             try:
                 self._calls.start_and_wait(lambda gateway: gateway.start_serving(step))
+            except RunRepeated:
+                raise
             except (Resumable, UserError) as reason:  # this island has finished either way
                 logger.warning("this island has finished and stops waiting for the others: %s", reason)
         is_rolled_back = self._calls.ask(EntryGateway.has_met_rollback)

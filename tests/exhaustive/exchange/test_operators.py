@@ -127,3 +127,17 @@ def test_the_overtaken_work_is_lost_without_an_alert_and_one_fork_is_kept(run):
     assert not [alert for alert in find_alerts(read_folders(small.folder)) if alert.active]
     entries, _ = read_ledger(small.folder / "island-1/ledger.jsonl")
     assert sum(entry["kind"] == "fork" for entry in entries) == 2
+
+
+def test_a_finished_site_that_has_kept_its_folder_is_refused_by_the_repeated_run(tmp_path):
+    with campaign(tmp_path, islands=2, tokens=160, kind=OperatedCampaign, overtake=False, actions=()) as run:
+        first, kept = run.sites
+        run.start_job(first, 1000)
+        run.start_job(kept, 1000)
+        run.run(1000, lambda: first.done and kept.done and not (first.is_running or kept.is_running))
+        run.outdated = [kept]
+        run.begin()
+        run.run(5000, lambda: first.has_model)
+        reason = run.start_job(kept, 1000)
+        run.run(200)
+        assert reason[0].startswith("refused: job.name: this island's checkpoints belong to an earlier run")

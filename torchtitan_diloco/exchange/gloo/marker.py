@@ -15,7 +15,7 @@ from torchtitan_diloco.exchange.gloo.start_rule import (
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.run_marks import Mark, name_digest, parse, replica_ids, spell
 from torchtitan_diloco.outer.budget import highest_budget
-from torchtitan_diloco.outer.origin import UNKNOWN, Origin
+from torchtitan_diloco.outer.origin import UNKNOWN, Origin, is_replaced
 from torchtitan_diloco.outer.rollback import unpack
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
@@ -82,6 +82,13 @@ class Marker:
     @property
     def _generation(self) -> int:
         return unpack(self._primary.standing)[0]
+
+    def shows_repetition(self) -> bool:
+        """Return whether the island's run has been started again under its name."""
+        with suppress(Resumable):
+            replaces = max((mark.replaces for mark in self.read(self._generation)), default=0)
+            return is_replaced((self.origin or UNKNOWN).began, self._generation, replaces)
+        return False
 
     def shows_rollback(self) -> bool:
         """Return whether an island has marked a later generation than this island's, and still holds it."""

@@ -3,11 +3,13 @@
 import logging
 from collections.abc import Callable
 
+from torchtitan_diloco.errors import RunRepeated
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.published_state import PublishedState
 from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
+from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome, Waiting
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
@@ -77,6 +79,8 @@ class StateTransfer:
     def _serve_final_state(self, hello: Hello, state: OuterState) -> Joined:
         """Stay until the other islands have finished too, or one of them shows a rollback."""
         membership = self._connection.membership
+        if self._connection.marker.shows_repetition():
+            raise RunRepeated(REPLACED)
         if self._connection.marker.shows_rollback():  # the site that has made it may be in its queue again
             self._connection.note_rollback()
             return Joined(hello.step)

@@ -122,7 +122,7 @@ def large_losses(island: int, counts: TokenCounts, summary: Summary) -> Iterator
     ):
         earlier = counts  # without slots, only a fault loses work
     for cause, tokens in counts.lost.items():
-        if cause == "rollback":  # the operator has asked for it
+        if cause in ("rollback", "fork"):  # the operator has asked for it, or the `fork` alert reports it
             continue
         share, why = tokens / max(1, counts.trained), CAUSES.get(cause, cause)
         recent = (tokens - earlier.lost.get(cause, 0)) / max(1, counts.trained - earlier.trained)
