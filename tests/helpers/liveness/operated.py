@@ -265,7 +265,8 @@ class OperatedCampaign(PacedCampaign):
             site.submitted = None
         self.kill(*self.sites)
         self.clock.run(1.0)
-        forgotten = [site for site in self.sites[1:] if site.has_model]
+        # A Lighthouse that was down at the end takes the run for unfinished, and rightly protects a remaining model.
+        forgotten = [site for site in self.sites[1:] if site.has_model and not self.has_unmarked_end]
         self.outdated = self.rng.sample(forgotten, 1) if forgotten and self.rng.random() < 0.3 else []
         self.begin()
         if self.outdated:
