@@ -81,6 +81,13 @@ def test_a_later_rollback_discards_the_steps_of_the_lost_log(report_of):
     assert summary.totals.tokens == 10 * TOKENS and summary.held_out.all() == []
 
 
+def test_totals_do_not_fall_before_the_hub_hears_of_the_new_log(tmp_path, report_of):
+    job(EventLog(), 1).write(tmp_path / "run")
+    (tmp_path / "run/syncer").mkdir()
+    save_report(tmp_path / "run/syncer", 0, received(report_of(job(EventLog(), 0))))
+    assert RunFolder(tmp_path / "run").read().islands[0].summary.account.merged == 40 * TOKENS
+
+
 def test_the_hubs_folder_and_the_new_log_are_one_run(tmp_path, report_of):
     job(EventLog(), 1).write(tmp_path / "run")
     latest = received(report_of(job(EventLog(), 0)), report_of(job(EventLog(), 1)))

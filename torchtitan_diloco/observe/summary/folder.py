@@ -16,7 +16,6 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import complete_length
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
-from torchtitan_diloco.observe.summary.earlier_logs import earlier_logs
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run
 from torchtitan_diloco.observe.summary.records import decode
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
@@ -120,8 +119,8 @@ class RunFolder:
             stored, now = load_reports(self._path) | load_reports(self._path / "syncer"), self._now()
             for i, log in self._logs.items():
                 # The hub's copy may have the history of a log that the island has lost.
-                earlier = earlier_logs(stored[i].earlier, log.summary.origin) if i in stored else []
-                stored[i] = Received(now, log.report(now), earlier)
+                report = log.report(now)
+                stored[i] = stored[i].followed_by(now, report) if i in stored else Received(now, report)
             islands = {i: received.aged(now) for i, received in stored.items()}
         except OSError as error:
             raise UserError(f"{error.filename or self._path} cannot be read: {error.strerror}") from None
