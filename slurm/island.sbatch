@@ -212,8 +212,15 @@ find_successors() {
     return "${PIPESTATUS[0]}"
 }
 
+# Succeeds if `slurm drain` has stopped this job and cancelled its successors. Pending jobs are then a new chain.
+is_drained() {
+    : "$folder"/logs/* # makes NFS refresh its cached listing
+    [ -e "$folder/logs/$SLURM_JOB_ID.drained" ]
+}
+
 cancel_successors() {
     find_successors
+    ! is_drained || return 0 # asked second, so that the list cannot hold a job of a new chain
     [ ${#successors[@]} = 0 ] || { scancel "${successors[@]}" && log "cancelled the pending jobs: ${successors[*]}"; }
 }
 
@@ -249,6 +256,7 @@ record_error() {
 # give_up EXIT_CODE REASON: write the stop file and cancel the chain.
 give_up() {
     log "stopping the chain: $2"
+    ! is_drained || exit "$1"
     if [ -n "$folder" ] && printf '%s\n' "$2" >>"$folder/stop"; then
         record_error "the job chain was cancelled, and needs \`slurm submit\` again: $2"
         log "fix the cause and resubmit with \`torchtitan-diloco slurm submit\`, or remove $folder/stop first"
@@ -262,6 +270,7 @@ requeue_job() {
     local now
     printf -v now '%(%s)T' -1
     [ -z "$terminated" ] || ((now > ${limit_begins:-now})) || exit "$1" # cancelled, or preempted
+    ! is_drained || exit "$1"
     terminated=''
     scontrol update JobId="$SLURM_JOB_ID" Requeue=1 # --no-requeue is only meant to prevent automatic requeues
     # Slurm terminates this script before restarting it, possibly before scontrol returns.
@@ -288,6 +297,7 @@ ask_supervisor() {
     SLURM_TIME_FORMAT=%s squeue -h -t RUNNING -j "$SLURM_JOB_ID" -o '%e %N' 2>/dev/null | tail -n 1 | read -r end allocation
     scontrol show hostnames "${allocation:-$SLURM_JOB_NODELIST}" | read -r -d '' nodes
     [ -n "$nodes" ] || { log "error: scontrol lists no node for SLURM_JOB_NODELIST=$SLURM_JOB_NODELIST"; exit 2; }
+    ! is_drained || warned=1 drained='' # `slurm submit` may have removed the stop file, which must not return
     set -- "$python" -m torchtitan_diloco.slurm.decide job="$SLURM_JOB_ID" cluster="${SLURM_CLUSTER_NAME:-}" \
         batch_host="$SLURMD_NODENAME" nodes="$nodes" responding="$responding" ranks="$ranks" elapsed="$SECONDS" \
         end="$end ${SLURM_JOB_END_TIME:-}" launched="$launched" warned="$warned" terminated="$terminated" \

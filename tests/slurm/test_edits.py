@@ -46,8 +46,12 @@ def test_edits_a_purge_and_a_drain_all_reach_the_next_job(login: LoginNode) -> N
     assert "differ" not in submit("second")
     assert f"job {first} is running, and still differs" in submit("third")
 
+    (rank,) = run.ranks()
+    rank.suspend()  # as in a slow save
     login.slurm("drain", "edited")
     later = int(re.search(r"jobs (\d+) to", submit("third"))[1])
+    assert cluster.jobs()[first] == "RUNNING"
+    rank.resume()
     assert run.end_of(first) == ("FAILED", "75:0") and jobs() == [later, later + 1]
     cluster("scontrol", "release", str(later))
     run.until_step(later, run.reached(first) + 1)

@@ -31,6 +31,7 @@ from torchtitan_diloco.sites.network import broken_at, broken_transport, config_
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.chain import Chain
 from torchtitan_diloco.slurm.job import Job, job_name
+from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, DRAINED
 from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice, min_nodes_problem
 from torchtitan_diloco.slurm.script import script_of, script_paths
 
@@ -277,7 +278,7 @@ def of_run(command: Status | Drain | Cancel) -> None:
         client.cancel(waiting)  # first, or the next one would start
         if isinstance(command, Drain):
             if running:
-                stop(folder / f"island-{island}")
+                stop(folder / f"island-{island}", running)
             client.signal_script(running, DRAIN)
         else:
             client.cancel(running)
@@ -285,10 +286,16 @@ def of_run(command: Status | Drain | Cancel) -> None:
         print(f"island {island}: {len(running)} running {ended}, {len(waiting)} waiting cancelled")
 
 
-def stop(folder: Path) -> None:
-    """Write the island's stop file, because a job that Slurm is still preparing receives no signals."""
+def stop(folder: Path, jobs: Sequence[client.Queued] = ()) -> None:
+    """Write the island's stop file, because a job that Slurm is still preparing receives no signals.
+
+    Each of the running ``jobs`` also gets a file of its own, which stays when `submit` removes the stop file.
+    """
     try:
-        (folder / "stop").write_text("drained by its user\n")
+        (folder / "stop").write_text(DRAIN_REASON)
+        (folder / "logs").mkdir(exist_ok=True)
+        for job in jobs:
+            (folder / "logs" / f"{job.number}.{DRAINED}").touch()
     except FileNotFoundError:
         warn(f"{folder} is not here: a job that has only just started may miss this; see `slurm status`")
     except OSError as error:

@@ -11,12 +11,18 @@ from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.queued_scripts import (
+    COMMAND_LINE,
+    DRAIN_REASON,
+    EXTENDED,
     can_take,
     changes,
     forget_others,
     latest_script,
     leave_newer,
     next_script,
+    options,
+    read_text,
+    spares_successors,
 )
 
 POLL_S = 5
@@ -26,6 +32,10 @@ COMPLETING_POLLS = 12
 """A minute. A job on a dead node may be completing for hours."""
 SUBMIT_LIMIT = re.compile(r"(Max|Grp)SubmitJob")
 """Slurm's reasons to refuse a job because too many are queued."""
+LENGTH = frozenset({"training.steps", "training.tokens", "training.cooldown_tokens", COMMAND_LINE})
+"""The changes that may let the run go on after a running job has finished it."""
+SOON = "StartTime=now+3minutes"
+"""A node refuses a requeued job for as long as its earlier credential lives, which is two minutes by default."""
 
 
 class Chain:
@@ -48,10 +58,11 @@ class Chain:
         self._stop = self.folder / "stop"
 
     def jobs(self) -> list[Queued]:
-        return [queued for queued in client.queued() if queued.name == self._job.name]
+        """Return the island's jobs, except for the drained ones that a new chain can follow."""
+        return [job for job in self._all_jobs() if not spares_successors(self._logs, job)]
 
     def await_ending(self) -> None:
-        """Wait for the jobs that are ending. A drained job cancels all that are queued behind it."""
+        """Wait for the jobs that may cancel a new chain as they end, such as the drained jobs of releases up to 0.7.0."""
         for poll in range(MOST_POLLS):
             if not (ending := [job for job in self.jobs() if self._is_ending(job, poll)]):
                 return
@@ -84,10 +95,17 @@ class Chain:
         else:
             self._say(f"{self.title} has jobs already ({_numbers(jobs)}); nothing was submitted")
 
+    def _all_jobs(self) -> list[Queued]:
+        return [queued for queued in client.queued() if queued.name == self._job.name]
+
     def _is_ending(self, job: Queued, poll: int) -> bool:
         # A completing job may have requeued itself. Without slurm.requeue, it could not run beside a new one.
-        may_return = job.state == "COMPLETING" and (self._job.wanted.requeue or poll < COMPLETING_POLLS)
-        return may_return or (job.state != "PENDING" and self._stop.exists())
+        if job.state == "COMPLETING" and (self._job.wanted.requeue or poll < COMPLETING_POLLS):
+            return True
+        if job.state == "PENDING" or not self._stop.exists():
+            return False
+        # A job that has written the stop file ends at once. One that the user has written does not end a job.
+        return poll < COMPLETING_POLLS or read_text(self._stop) == DRAIN_REASON
 
     def _still_stopping(self, jobs: Sequence[Queued]) -> UserError:
         return UserError(
@@ -100,13 +118,20 @@ class Chain:
         was_deleted = jobs and not self._logs.is_dir()
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
-            forget_others(self._logs, jobs)
+            forget_others(self._logs, self._all_jobs())
             for name in stale:
                 (self.folder / name).unlink(missing_ok=True)
         except OSError as error:
             raise unwritable(self.folder, error) from None
         if was_deleted:
             self._say(f"{self._logs} was missing, and is created again for the queued jobs")
+            self._end_delays(jobs)
+
+    def _end_delays(self, jobs: Sequence[Queued]) -> None:
+        """Start the jobs soon that have put themselves off, for up to five hours, since the cause may be gone."""
+        for job in jobs:
+            if job.why == "BeginTime" and "--begin" not in options(self._script) and client.update(job, SOON):
+                self._say(f"job {job.number} had put itself off, and may now start in three minutes")
 
     def _update(self, jobs: Sequence[Queued]) -> list[Queued]:
         """Leave the script for each job that can take it, and return the pending jobs that cannot."""
@@ -130,12 +155,19 @@ class Chain:
             self._say(f"{self.title}: the pending jobs differed in {', '.join(dict.fromkeys(changed))}")
         if updated:
             self._say(f"updated {_named(updated)}, without a change of place in the queue")
+            self._end_delays(updated)
         return outdated
 
     def _update_running(self, job: Queued, old: str) -> None:
         """Say what a running job still uses. It gets the script too, because it may requeue itself."""
         follows = old == self._script or self._hand_over(job, old)
-        if kept := changes(latest_script(self._logs, job), self._script):
+        kept = changes(latest_script(self._logs, job), self._script)
+        if LENGTH.intersection(kept):
+            try:
+                (self._logs / f"{job.number}.{EXTENDED}").touch()
+            except OSError as error:
+                raise unwritable(self._logs, error) from None
+        if kept:
             also = ", also when it requeues itself" * (self._job.wanted.requeue and not follows)
             self._warn(
                 f"job {job.number} is running, and still differs in {', '.join(kept)}{also}; to change that now, run "
@@ -144,13 +176,19 @@ class Chain:
 
     def _hand_over(self, job: Queued, old: str) -> bool:
         """Leave the script for a job's next start, and return whether the job can take it."""
-        if not can_take(old, self._script):
+        if not (can_take(old, self._script) or self._update_walltime(job, old)):
             return False
         try:
             leave_newer(self._logs, job, self._script)
         except OSError as error:
             raise unwritable(self._logs, error) from None
         return True
+
+    def _update_walltime(self, job: Queued, old: str) -> bool:
+        """Give a pending job the script's walltime if no other option differs. Slurm lets users only shorten it."""
+        is_only_change = job.state == "PENDING" and can_take(old, self._script, but=["--time"])
+        limits = options(self._script).get("--time")
+        return bool(is_only_change and limits and client.update(job, f"TimeLimit{limits[-1]}"))
 
     def _submit(self, count: int, outdated: Sequence[Queued], *, is_needed: bool) -> None:
         """Submit jobs in place of the ``outdated`` ones. A refusal of all is an error only if they are needed."""
@@ -174,14 +212,16 @@ class Chain:
 
     def _replace(self, outdated: Sequence[Queued]) -> int:
         """Submit one job, and only then cancel the ``outdated`` ones, so that a refused edit leaves the chain intact."""
+        # A job that requeues itself has no dependency of its own, but must not run beside a drained one.
+        after = ["--dependency=singleton"] if self._job.wanted.requeue and self._all_jobs() else []
         try:
-            number = client.submit(self._script)
+            number = client.submit(self._script, *after)
         except client.Refused as refused:
             if not (outdated and SUBMIT_LIMIT.search(str(refused))):
                 raise
             self._cancel(outdated[-1:])  # makes room
             outdated = outdated[:-1]
-            number = client.submit(self._script)
+            number = client.submit(self._script, *after)
         self._cancel(outdated)
         return number
 

@@ -40,9 +40,10 @@ class Queued:
     start: str
 
 
-def submit(script: str) -> int:
+def submit(script: str, *options: str) -> int:
     """Submit a script and return the job id. Raise UserError with Slurm's message on failure."""
-    return int(_call(["sbatch", "--parsable"], script, for_script(script)).stdout.strip().partition(";")[0])
+    done = _call(["sbatch", "--parsable", *options], script, for_script(script))
+    return int(done.stdout.strip().partition(";")[0])
 
 
 def try_out(script: str) -> str:
@@ -69,6 +70,15 @@ def script_of(job: Queued) -> str:
         return _call(["scontrol", "write", "batch_script", str(job.number), "-"]).stdout
     except Refused:
         return ""
+
+
+def update(job: Queued, change: str) -> bool:
+    """Change a pending job by ``FIELD=VALUE``, and return whether Slurm allows that."""
+    try:
+        _call(["scontrol", "update", f"JobId={job.number}", change])
+    except Refused:
+        return False
+    return True
 
 
 def cancel(jobs: Iterable[Queued]) -> None:

@@ -1,11 +1,12 @@
 """The scripts of queued jobs, and how they differ from the one that `slurm submit` would submit now.
 
 Slurm cannot change a job's script. So a job looks for a newer one in ``logs/JOB.next`` when it starts, renames that to
-``logs/JOB.sbatch``, and runs it instead of its own.
+``logs/JOB.sbatch``, and runs it instead of its own. Two empty files tell a running job to spare the pending ones:
+``logs/JOB.drained`` from `slurm drain`, and ``logs/JOB.extended`` if they have another length of the run.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,11 @@ TAKE_NEWER = (
     "fi",
     "",
 )
+DRAINED = "drained"
+EXTENDED = "extended"
+DRAIN_REASON = "drained by its user\n"
+"""The text of a drained island's stop file."""
+COMMAND_LINE = "the settings on the command line"
 _OPTION = re.compile(r"^#SBATCH ([^=\s]+)(.*)", re.MULTILINE)
 _OVERRIDES = re.compile(r"^settings=.*", re.MULTILINE)
 _RUN_FILE = re.compile(r"""^cat >"\$config" <<'(\w+)'[^\n]*\n(.*?)\n\1$""", re.MULTILINE | re.DOTALL)
@@ -30,17 +36,22 @@ _RUN_FILE = re.compile(r"""^cat >"\$config" <<'(\w+)'[^\n]*\n(.*?)\n\1$""", re.M
 
 def latest_script(logs: Path, job: client.Queued) -> str:
     """Return the script of a job's latest start, or else the submitted one; "" if Slurm does not show that."""
-    return _read(logs / f"{job.number}.sbatch") or client.script_of(job)
+    return read_text(logs / f"{job.number}.sbatch") or client.script_of(job)
 
 
 def next_script(logs: Path, job: client.Queued) -> str:
     """Return the script that a job will run at its next start; "" if that is unknown."""
-    return _read(logs / f"{job.number}.next") or latest_script(logs, job)
+    return read_text(logs / f"{job.number}.next") or latest_script(logs, job)
 
 
-def can_take(old: str, new: str) -> bool:
-    """Return whether a job with the ``old`` script can run the ``new`` one. Slurm has read its options already."""
-    return "\n".join(TAKE_NEWER) in old and _options(old) == _options(new)
+def can_take(old: str, new: str, but: Collection[str] = ()) -> bool:
+    """Return whether a job with the ``old`` script can run the ``new`` one, if Slurm updates the options ``but``."""
+    return "\n".join(TAKE_NEWER) in old and set(changed_keys(options(old), options(new))) <= set(but)
+
+
+def spares_successors(logs: Path, job: client.Queued) -> bool:
+    """Return whether a job was drained, and will leave alone the jobs that are queued behind it."""
+    return (logs / f"{job.number}.{DRAINED}").exists() and "\nis_drained() {" in latest_script(logs, job)
 
 
 def leave_newer(logs: Path, job: client.Queued, script: str) -> None:
@@ -51,22 +62,27 @@ def leave_newer(logs: Path, job: client.Queued, script: str) -> None:
 
 
 def forget_others(logs: Path, jobs: Iterable[client.Queued]) -> None:
-    """Remove the scripts of jobs that have ended, because Slurm may give their ids to new jobs. Raises OSError."""
+    """Remove the files above for jobs that have ended, because Slurm may give their ids to new jobs. Raises OSError."""
     queued = {str(job.number) for job in jobs}
-    for file in (*logs.glob("*.next"), *logs.glob("*.sbatch")):
-        if file.stem.isdigit() and file.stem not in queued:
+    for file in logs.iterdir():
+        if (
+            file.suffix[1:] in ("next", "sbatch", DRAINED, EXTENDED)
+            and file.stem.isdigit()
+            and file.stem not in queued
+        ):
             file.unlink(missing_ok=True)
 
 
 def changes(old: str, new: str) -> list[str]:
     """Name the sbatch options and the keys of the run's file that differ between two scripts."""
-    found = changed_keys(_options(old), _options(new)) + changed_keys(_settings(old), _settings(new))
+    found = changed_keys(options(old), options(new)) + changed_keys(_settings(old), _settings(new))
     if _OVERRIDES.findall(old) != _OVERRIDES.findall(new):
-        found.append("the settings on the command line")
+        found.append(COMMAND_LINE)
     return found or ["the job script"] * (old != new)
 
 
-def _options(script: str) -> dict[str, list[str]]:
+def options(script: str) -> dict[str, list[str]]:
+    """Return the values of each sbatch option, with their leading "="."""
     found: dict[str, list[str]] = {}
     for name, value in _OPTION.findall(script.partition("\n\n")[0]):
         found.setdefault(name, []).append(value)
@@ -80,7 +96,8 @@ def _settings(script: str) -> dict[str, Any]:
     return {}
 
 
-def _read(file: Path) -> str:
+def read_text(file: Path) -> str:
+    """Return a file's text; "" if it cannot be read."""
     with suppress(OSError):
         return file.read_text("utf-8", errors="surrogateescape")
     return ""

@@ -15,6 +15,7 @@ from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import STARTS, WAITED, Progress, read_progress, record
+from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, EXTENDED
 from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
 
 Command = tuple[str, ...]
@@ -136,7 +137,7 @@ class Supervisor:
             self._folder.mkdir(parents=True, exist_ok=True)
             (self._folder / STARTS).touch()
             if self._facts.drained and not self._stop.exists():
-                self._stop.write_text("drained by its user\n")
+                self._stop.write_text(DRAIN_REASON)
             if self._stop.exists() and not self._facts.launched:
                 reason = self._stop.read_text(errors="replace").strip()
                 self._end_chain(
@@ -167,7 +168,7 @@ class Supervisor:
         if island is None or island.incarnation != self._incarnation() or island.state == "running":
             self._after_crash()
         elif island.state == "done":
-            self._end_chain(EXIT_DONE, "the island has finished")
+            self._after_finish()
         elif island.phase == UNMERGED:
             self._after_unmerged(island)
         elif island.phase == NEVER_MERGED:
@@ -188,6 +189,16 @@ class Supervisor:
             self._after_wait(self._record_wait_for_islands(island))
         else:
             self._do("log", f"ended at step {self._progress().step}")
+            self._end_job(EXIT_RESUMABLE)
+
+    def _after_finish(self) -> None:
+        """End the chain, unless `slurm submit` has given the next job another length of the run."""
+        try:
+            (self._folder / "logs" / f"{self._facts.job}.{EXTENDED}").unlink()
+        except FileNotFoundError:
+            self._end_chain(EXIT_DONE, "the island has finished")
+        else:
+            self._do("log", "the island has finished by this job's settings; the next job has newer ones")
             self._end_job(EXIT_RESUMABLE)
 
     def _may_pass(self, island: IslandState) -> bool:

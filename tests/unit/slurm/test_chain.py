@@ -26,6 +26,8 @@ TWO_NODES = ("nodes = 1", "nodes = 2")
 class Entry:
     script: str
     state: str = "PENDING"
+    why: str = "Dependency"
+    options: tuple[str, ...] = ()
 
 
 class Slurm:
@@ -36,6 +38,7 @@ class Slurm:
         self.limit = 99
         self.refusal = ""
         self.last = 0
+        self.updates = []
         self._capsys = capsys
 
     def call(self, command, given="", environment=None):
@@ -46,15 +49,20 @@ class Slurm:
         if self.refusal or len(self.jobs) >= self.limit:
             raise client.Refused(f"sbatch failed: {self.refusal or 'QOSMaxSubmitJobPerUserLimit'}")
         self.last += 1
-        self.jobs[self.last] = Entry(script)
+        self.jobs[self.last] = Entry(script, options=tuple(words))
         return str(self.last)
 
     def squeue(self, words, _):
         names = {number: re.search("--job-name=(.*)", job.script)[1] for number, job in self.jobs.items()}
-        return "\n".join(f"{n}|{names[n]}|{job.state}|1:00|x|N/A" for n, job in self.jobs.items())
+        return "\n".join(f"{n}|{names[n]}|{job.state}|1:00|{job.why}|N/A" for n, job in self.jobs.items())
 
     def scontrol(self, words, _):
-        return self.jobs[int(words[2])].script
+        if words[0] != "update":
+            return self.jobs[int(words[2])].script
+        if self.refusal or words[2] == "TimeLimit=9:00:00":
+            raise client.Refused("scontrol failed: Access/permission denied")
+        self.updates.append(" ".join(words[1:]))
+        return ""
 
     def scancel(self, words, _):
         for number in () if "--batch" in words else words:
@@ -190,7 +198,64 @@ def test_a_job_that_would_requeue_itself_with_its_old_nodes_is_reported(slurm):
 
 
 @pytest.mark.parametrize("options", [(), ("--if-missing",)])
-def test_a_chain_follows_a_drained_job_that_is_still_saving(slurm, monkeypatch, options):
+def test_a_chain_is_queued_behind_a_drained_job_that_is_still_saving(slurm, options):
+    slurm.start(1)
+    assert dispatch(["slurm", "drain", "run.toml"]) == 0
+    assert "waiting" not in slurm.submit(*options).replace("waiting cancelled", "")
+    assert list(slurm.jobs) == [1, 4, 5, 6] and not (FOLDER / "stop").exists()
+    assert "nothing was submitted" in slurm.submit(*options) and (FOLDER / "logs/1.drained").exists()
+    del slurm.jobs[1]
+    slurm.submit(*options)
+    assert not (FOLDER / "logs/1.drained").exists()
+
+
+def test_a_job_that_requeues_itself_does_not_start_beside_a_drained_one(slurm):
+    slurm.start(1)
+    assert dispatch(["slurm", "drain", "run.toml"]) == 0
+    slurm.submit("--slurm.requeue", "--chain", "1")
+    assert "--dependency=singleton" in slurm.jobs[4].options
+
+
+def test_a_stop_file_of_the_users_does_not_hold_up_the_command(slurm):
+    slurm.start(1)
+    (FOLDER / "stop").touch()
+    assert "has jobs already" in slurm.submit() and not (FOLDER / "stop").exists()
+
+
+def test_a_shorter_walltime_keeps_the_jobs_and_a_longer_one_replaces_them(slurm):
+    slurm.submit("--slurm.time", "5:00:00")
+    numbers = list(slurm.jobs)
+    slurm.start(numbers[0])
+    slurm.updates.clear()
+    slurm.submit("--slurm.time", "2:00:00")
+    assert list(slurm.jobs) == numbers
+    assert slurm.updates == [f"JobId={number} TimeLimit=2:00:00" for number in numbers[1:]]
+    slurm.submit("--slurm.time", "9:00:00")
+    assert list(slurm.jobs) == [numbers[0], numbers[-1] + 1, numbers[-1] + 2]
+
+
+@pytest.mark.parametrize("repair", [lambda: edit(*OTHER_PORT), lambda: shutil.rmtree("outputs")])
+def test_a_job_that_has_put_itself_off_starts_soon_after_a_repair(slurm, repair):
+    slurm.jobs[1].why = "BeginTime"
+    slurm.submit()
+    assert slurm.updates == []
+    repair()
+    assert "job 1 had put itself off" in slurm.submit() and slurm.updates == [f"JobId=1 {chain.SOON}"]
+
+
+def test_a_running_job_learns_that_the_run_has_another_length(slurm):
+    slurm.start(1)
+    edit(*OTHER_PORT)
+    slurm.submit()
+    assert not (FOLDER / "logs/1.extended").exists()
+    edit("slurm.nodes", "training.steps = 99_999\nslurm.nodes")
+    slurm.submit()
+    assert (FOLDER / "logs/1.extended").exists()
+
+
+@pytest.mark.parametrize("options", [(), ("--if-missing",)])
+def test_a_chain_waits_for_a_drained_job_of_an_earlier_release(slurm, monkeypatch, options):
+    slurm.jobs[1].script = slurm.jobs[1].script.replace("is_drained", "unknown")
     slurm.start(1)
     assert dispatch(["slurm", "drain", "run.toml"]) == 0
     assert "have not ended yet (1)" in slurm.submit(*options, code=2) and (FOLDER / "stop").exists()

@@ -224,6 +224,29 @@ def test_a_job_that_is_drained_while_it_starts_does_not_train(job: FakeSlurm) ->
     assert job.calls("srun") == []
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("is_resubmitted", [False, True])
+@pytest.mark.parametrize("end", ["resume", "fatal", 'resume why "$TORCHTITAN_DILOCO_INCARNATION" "" hub'])
+def test_a_drained_job_spares_a_new_chain(job: FakeSlurm, end: str, is_resubmitted: bool) -> None:
+    drain = 'mkdir -p "$FOLDER/logs"; touch "$FOLDER/logs/40123.drained" "$FOLDER/stop"; kill -USR2 $(<pid)'
+    submit = 'rm "$FOLDER/stop"' if is_resubmitted else ":"
+    process = job.start(rank=f"state {end}; {drain}; {submit}", script=requeueing(job))
+    (job.folder / "pid").write_text(str(process.pid))
+    said = process.communicate(timeout=HANG_S)[1]
+    assert process.returncode == (2 if end == "fatal" else 75), said
+    assert job.calls("scancel") == [] and "requeue 40123" not in job.calls("scontrol")
+    assert (job.island / "stop").exists() != is_resubmitted
+
+
+def test_a_drained_job_that_has_missed_its_signal_and_the_stop_file_does_not_train(job: FakeSlurm) -> None:
+    (job.island / "logs").mkdir(parents=True)
+    (job.island / "logs/40123.drained").touch()
+    script = job.folder / "job.sbatch"
+    script.write_text(SCRIPT.read_text().replace("\nfolder=''", f"\nfolder={job.island}"))
+    assert "asked to stop before the launch" in job.run(script=str(script))[1]
+    assert job.calls("srun") == job.calls("scancel") == []
+
+
 @pytest.mark.slow
 def test_a_warning_may_come_at_any_moment(job: FakeSlurm) -> None:
     """bash gave up scripts that it was told to leave while it read a $(...): "unexpected EOF"."""

@@ -103,6 +103,16 @@ def test_an_island_that_ends_by_itself_is_not_restarted(state, phase, last, canc
     assert ("cancel_successors" in answer) == cancels
 
 
+@pytest.mark.parametrize("requeue", ["", "yes"])
+def test_a_job_that_finishes_a_run_which_was_extended_meanwhile_keeps_the_chain(requeue: str) -> None:
+    job = Job(requeue=requeue)
+    (ISLAND / "logs").mkdir(exist_ok=True)
+    (ISLAND / "logs/7.extended").touch()
+    answer = job.end("done", saved=10).answer
+    assert "cancel_successors" not in answer and ("requeue_job" in answer) == bool(requeue)
+    assert "cancel_successors" in Job(requeue=requeue).end("done").answer
+
+
 def test_restarts_are_bounded_only_without_progress() -> None:
     job = Job()
     for step in range(1, 10):
