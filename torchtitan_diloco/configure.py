@@ -34,7 +34,12 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     cpu.install()
     from torchtitan_diloco.checkpoint.cooldown import with_cooldown
     from torchtitan_diloco.checkpoint.model_record import BOS, LONGEST_SEQUENCE, recorded_settings
-    from torchtitan_diloco.config.validation.consistency import agreement, inner_settings, lockstep_agreement
+    from torchtitan_diloco.config.validation.consistency import (
+        agreement,
+        corpus_agreement,
+        inner_settings,
+        lockstep_agreement,
+    )
     from torchtitan_diloco.data.reading.chat import chat_encoding, chat_file
     from torchtitan_diloco.data.reading.context_length import longest_sequence
     from torchtitan_diloco.data.reading.held_out import HeldOutSet
@@ -78,8 +83,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         config.data.held_out_from = placement = held_out_placement(config)
         if config.data.held_out and placement != "end":
             shared[HELD_OUT_FROM] = placement
-        shared["data.shared"] = config.data.shared
-        shared["data manifest"] = sorted(digests) if config.data.shared else []
+        shared |= corpus_agreement(config, digests)
         replaced["dataloader"] = CorpusDataLoader.Config(
             sources=config.data.sources,
             seed=config.data.seed,

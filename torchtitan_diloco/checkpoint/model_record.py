@@ -167,6 +167,12 @@ def resumed_record(config: RunConfig) -> ModelRecord | None:
 
     The record of a checkpoint of an earlier release is empty.
     """
+    found = resumed_checkpoint(config)
+    return found[1] if found else None
+
+
+def resumed_checkpoint(config: RunConfig) -> tuple[Path, ModelRecord] | None:
+    """Like `resumed_record`, with the checkpoint's folder."""
     if not config.checkpoint.enable:
         return None
     for path, marker in complete_checkpoints(island_folder(config) / config.checkpoint.folder):
@@ -174,7 +180,7 @@ def resumed_record(config: RunConfig) -> ModelRecord | None:
             record = ModelRecord.read(path, marker.files, "checkpoint.folder", tokenizer=False)
         except UserError:  # the island will report this checkpoint, and resume from an earlier one
             continue
-        return record or ModelRecord({})
+        return path, record or ModelRecord({})
     return None
 
 

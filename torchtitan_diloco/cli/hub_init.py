@@ -18,7 +18,7 @@ from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.hub.spool_mirrors import uses_rclone
-from torchtitan_diloco.island.edition_change import require_stored_settings
+from torchtitan_diloco.island.edition_change import hub_settings, require_stored_settings
 from torchtitan_diloco.listening import is_loopback, lacks_privilege, port_of, privileged_port_remedy
 from torchtitan_diloco.net.alert_receivers import check_receivers
 from torchtitan_diloco.sites.load import folders
@@ -31,7 +31,7 @@ DAYS = 365
 
 def init(file: Path, hosts: Sequence[str], days: int) -> None:
     """Write or update the hub's folder, and print the next steps. Raises UserError."""
-    run = load_config(file).with_model()
+    run = _load(file)
     config, folder = run.config, RunHubFolder(run)
     if max(config.semi_sync.num_islands, len(config.islands)) > MAX_ISLANDS:
         raise UserError(f"semi_sync.num_islands: `hub init` prepares at most {MAX_ISLANDS} islands")
@@ -67,7 +67,7 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
     if unit.has_systemd():
         for warning in _unit_warnings(run, dropped):
             print(f"warning: {warning}", file=sys.stderr)
-        print("Start the hub, or restart it with these settings:\n")
+        print("Start the hub, or restart it if its own settings have changed:\n")
         if not unit.is_lingering():
             print(
                 "  loginctl enable-linger    # once per account, so that the hub runs while you are logged out"
@@ -79,14 +79,16 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
         print("Start the hub:\n")
         print(f"  nohup torchtitan-diloco hub serve {shlex.quote(str(file))} --restart >>hub.log 2>&1 &")
         print(
-            "\nIf that is already running, end the hub's process instead. It saves, and returns with these settings:\n"
+            "\nTo give a running hub new settings of its own, end its process instead. It saves, and returns with them:\n"
         )
         print("  kill $(grep -o 'started the hub as process [0-9]*' hub.log | tail -n 1 | tr -dc 0-9)")
 
 
 def add(file: Path, island: int, hosts: Sequence[str]) -> None:
     """Give one island a token and a folder, even if it was revoked. Raises UserError."""
-    run = load_config(file).with_model()
+    from torchtitan_diloco.findings.stored_run import COUNT, counts_tables  # slow: imports Arrow
+
+    run = _load(file)
     config, folder = run.config, RunHubFolder(run)
     if not Path(config.syncer.tokens).exists():
         raise UserError(
@@ -96,17 +98,41 @@ def add(file: Path, island: int, hosts: Sequence[str]) -> None:
         raise UserError(f"{file} has no [[islands]] table with id = {island}; add one first")
     if folder.site(island).exists() and not folder.is_revoked(island):
         raise UserError(f"island {island} already has a token; to replace it, run `hub revoke` first")
+    is_new = not folder.site(island).exists()
     _write(run, folder, [island], {}, hosts, DAYS)
+    if is_new and counts_tables(run) and not hub_settings(config):
+        warning = f"the new table changes {COUNT}; run `hub init`, and give every site its new folder"
+        print(f"warning: {warning}", file=sys.stderr)
 
 
 def show_certificate(hub: Identity) -> None:
     print(f"The certificate for {', '.join(hub.hosts)} is valid until {hub.expires:%Y-%m-%d}.")
 
 
+def _load(file: Path) -> Resolved:
+    """Load the run's file. Tables that were added after the run began describe later sites."""
+    # `hub serve` imports this module too, and needs no reader of corpora.
+    from torchtitan_diloco.findings.stored_run import COUNT, initial_islands
+
+    run = load_config(file).with_model()
+    count = initial_islands(run)
+    return load_config(file, {COUNT: count}) if count else run
+
+
+def _require_fit(run: Resolved) -> None:
+    """Raise UserError if the hub would refuse the sites' jobs."""
+    from torchtitan_diloco.findings.stored_run import run_findings  # slow: imports Arrow
+
+    require_stored_settings(run.config, run.from_edition)
+    found = list(run_findings(run, run.config, at_site=False, may_connect=False))
+    findings.require_no_errors(found)
+    print_findings(found)
+
+
 def _write(
     run: Resolved, folder: RunHubFolder, islands: list[int], files: dict[str, str], hosts: Sequence[str], days: int
 ) -> None:  # fmt: skip
-    require_stored_settings(run.config, run.from_edition)
+    _require_fit(run)
     if run.config.transport.ca_file == CA_CERT and not folder.has_authority:
         raise UserError(
             f"transport.ca_file: the hub has no {CA_CERT} to give to the sites; remove the setting if the hub's "

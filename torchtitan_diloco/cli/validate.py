@@ -38,6 +38,7 @@ class ValidateOptions:
 
     Any setting can be overridden with --section.key value, after the files. All errors in all files are reported at once,
     with exit code 2. Prepared corpora that exist on this machine must match training.seq_len and the tokenizer.
+    The file of a run that has begun must also fit its checkpoints and its hub's state, which --island asks the hub for.
     Each source is shown with its share of the tokens and its epochs.
 
     A path that does not exist on this machine is only a warning, because the run may start elsewhere. An unset variable

@@ -4,6 +4,9 @@ from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
 
+LAUNCH_RECORD = "run.json"
+"""The file by which `run` recognizes a run folder of its own."""
+
 
 def run_folder(config: RunConfig) -> Path:
     """``<job.dump_folder>/<job.name>``, as written (relative to the working directory if it is)."""

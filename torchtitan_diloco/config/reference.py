@@ -115,7 +115,7 @@ The path settings are """
 _ISLANDS = """\
 ## `[[islands]]`
 
-One table per island; `semi_sync.num_islands` is their number, unless [sites were added](../guides/data.md#add-a-site).
+One table per island; `semi_sync.num_islands` is their number, unless [sites were added](../guides/changes.md).
 Settings specific to an island are
 written as sub-tables:
 

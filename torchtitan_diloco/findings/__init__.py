@@ -27,6 +27,8 @@ class Purpose:
     """The checks that concern another machine, or that the command's own work makes more exactly."""
     may_import_torch: bool = False
     """Whether to build a model that the catalog does not describe well enough, which takes seconds."""
+    may_connect: bool = False
+    """Whether to ask the run's hub for its settings."""
 
     def only_stopping(self) -> "Purpose":
         """Return this purpose without the checks that cannot stop the command."""
@@ -34,24 +36,33 @@ class Purpose:
 
 
 _FATAL_ANYWHERE = (checks.tensors, checks.raw_sources, checks.added_edition, checks.initial_weights)
-_FILES = (checks.island_files, checks.hub_files)
+_BEFORE_A_JOB = (checks.island_files, checks.hub_files, checks.stored_run)
+"""The checks that are left to the command that queues or starts a job, or to the job itself."""
 
-VALIDATE = Purpose(stops_at=checks.ALL, may_import_torch=True)
+VALIDATE = Purpose(stops_at=checks.ALL, may_import_torch=True, may_connect=True)
 RUN = Purpose(
     stops_at=(*_FATAL_ANYWHERE, checks.software, checks.corpora, checks.callbacks),
-    skips=(checks.sites, checks.added_edition, *_FILES),
+    skips=(checks.sites, checks.added_edition, *_BEFORE_A_JOB),
 )
-PLAN = Purpose(skips=(*_FILES, checks.placeholders, checks.estimates))
-HUB_HOST = Purpose(skips=(*_FILES, checks.callbacks))
+PLAN = Purpose(skips=(*_BEFORE_A_JOB, checks.placeholders, checks.estimates))
+HUB_HOST = Purpose(skips=(*_BEFORE_A_JOB, checks.callbacks))
 SUBMIT = Purpose(
-    stops_at=(*_FATAL_ANYWHERE, checks.corpora, checks.callbacks),
+    stops_at=(*_FATAL_ANYWHERE, checks.corpora, checks.callbacks, checks.stored_run),
     skips=(checks.hub_files,),
     may_import_torch=True,
+    may_connect=True,
 )
-DRY_SUBMIT = replace(SUBMIT, stops_at=_FATAL_ANYWHERE)
-PREFLIGHT = Purpose(stops_at=_FATAL_ANYWHERE, skips=_FILES)
+DRY_SUBMIT = replace(SUBMIT, stops_at=_FATAL_ANYWHERE, may_connect=False)
+PREFLIGHT = Purpose(stops_at=_FATAL_ANYWHERE, skips=_BEFORE_A_JOB)
 TRAINER = Purpose(
-    skips=(checks.sites, *_FILES, checks.corpora, checks.callbacks, checks.branch, checks.initial_weights)
+    skips=(
+        checks.sites,
+        *_BEFORE_A_JOB,
+        checks.corpora,
+        checks.callbacks,
+        checks.branch,
+        checks.initial_weights,
+    )
 )
 """Nothing stops a job that has waited in a queue. The trainer has opened its files, and reports on a branch itself."""
 
@@ -69,7 +80,9 @@ def check(
         island: The island to check. By default, the one that ``resolved`` selects, or all.
         limit_s: Return what has been found after this time, since a shared file system can be slow.
     """
-    subject = Subject(resolved, island, may_import_torch=purpose.may_import_torch)
+    subject = Subject(
+        resolved, island, may_import_torch=purpose.may_import_torch, may_connect=purpose.may_connect
+    )
     found: list[Finding] = []
 
     def collect() -> None:

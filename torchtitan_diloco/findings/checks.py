@@ -1,11 +1,14 @@
 """The checks of a loaded configuration. Each yields findings, or plain text for a warning, or raises UserError."""
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from urllib.parse import urlsplit
 
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.config import edition
+from torchtitan_diloco.config.folders import LAUNCH_RECORD, island_folder, run_folder
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island, island_configs
 from torchtitan_diloco.config.resolved import Resolved
@@ -26,9 +29,10 @@ from torchtitan_diloco.data.reading.checks import (
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
+from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.island.edition_change import hub_settings, require_stored_settings
 from torchtitan_diloco.listening import is_loopback
-from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
+from torchtitan_diloco.net.reachability import ADDRESS_FILE, NO_SPOOL_FOLDER, moved_address, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
 from torchtitan_diloco.planning.epochs import epoch_warnings, estimated_island_tokens, source_uses
@@ -47,9 +51,12 @@ class Subject:
         wrong_names: Errors from building the model that any machine would give. `tensors` reports them.
     """
 
-    def __init__(self, resolved: Resolved, island: int | None, *, may_import_torch: bool) -> None:
+    def __init__(
+        self, resolved: Resolved, island: int | None, *, may_import_torch: bool, may_connect: bool = False
+    ) -> None:
         self.resolved = resolved
         self.may_import_torch = may_import_torch
+        self.may_connect = may_connect
         self.config = config = resolved.config if island is None else for_island(resolved.config, island)
         self.is_one_island = (
             island is not None or not config.islands or resolved.origins["island.id"] == COMMAND_LINE
@@ -98,6 +105,31 @@ def added_edition(run: Subject) -> Iterable[str]:
         own = {key.removeprefix(prefixes.get(view.island.id, "")) for key in run.resolved.from_edition}
         require_stored_settings(view, own)
     return ()
+
+
+def stored_run(run: Subject) -> Iterator[str]:
+    """Compare each island's settings with its checkpoint and the hub's state. `run` compares its own folders."""
+    config = run.config
+    folder = run_folder(config)
+    if not is_queued(config) and os.path.exists(folder / LAUNCH_RECORD):
+        return
+    if (moved := moved_address(config)) not in ("", config.lighthouse.address):
+        yield Finding(
+            f"lighthouse.address: has no effect, because {folder / ADDRESS_FILE} names {moved}",
+            "remove that file, or write its address into the run's file",
+        )
+    # Most runs that are checked have not begun, and the comparison imports NumPy and an HTTP client.
+    if not any(os.path.exists(path) for path in (folder, folder_of(config), config.transport.token_file)):
+        return
+    from torchtitan_diloco.findings.stored_run import initial_islands, run_findings
+
+    # On the hub's host, the whole file stands for the sites' files that `hub init` would write.
+    count = None if run.is_one_island else initial_islands(run.resolved)
+    for view in run.views:
+        own = replace(view, semi_sync=replace(view.semi_sync, num_islands=count)) if count else view
+        at_site = run.is_one_island or os.path.exists(island_folder(view))
+        may_connect = run.may_connect and run.is_one_island
+        yield from run_findings(run.resolved, own, at_site=at_site, may_connect=may_connect)
 
 
 def sites(run: Subject) -> Iterator[str]:
@@ -236,6 +268,7 @@ ALL: tuple[Check, ...] = (
     documents,
     branch,
     initial_weights,
+    stored_run,
     estimates,
 )
 """In the order in which they run. `software` builds the model for the two that follow it."""

@@ -26,16 +26,8 @@ class ModelFacts:
 
     def build(self) -> None:
         """Build the model on the meta device, unless the catalog answers every check. Raises UserError."""
-        if self._catalog_suffices():
-            return
-        from torchtitan_diloco.titan import cpu
-
-        cpu.install()
-        from torchtitan_diloco.export.model import BlankModel
-        from torchtitan_diloco.titan.generate_catalog import without_hardware
-
-        with without_hardware():
-            self._built = BlankModel(self._config)
+        if not self._catalog_suffices():
+            self._built = blank_model(self._config)
 
     def shape(self) -> Shape | None:
         """Return the shape, if it is known. Raises UserError if [model] describes an impossible one."""
@@ -82,6 +74,18 @@ class ModelFacts:
             return False
         needs_tensors = sync.module_fqns_per_fragment or sync.merge.rules or sync.fragments > shape.n_layers
         return not (self._is_partitioned and needs_tensors)
+
+
+def blank_model(config: RunConfig) -> "BlankModel":
+    """Build a run's model on the meta device, on any machine. Raises UserError."""
+    from torchtitan_diloco.titan import cpu
+
+    cpu.install()
+    from torchtitan_diloco.export.model import BlankModel
+    from torchtitan_diloco.titan.generate_catalog import without_hardware
+
+    with without_hardware():
+        return BlankModel(config)
 
 
 def checked_shape(config: RunConfig) -> Shape:

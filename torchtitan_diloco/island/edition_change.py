@@ -48,11 +48,19 @@ def require_earlier_settings(config: RunConfig, from_edition: Collection[str], b
 
 def hub_settings(config: RunConfig) -> dict[str, Any]:
     """Return the settings in the state of the run's hub; none if that is not on this machine."""
+    try:
+        return dict(hub_state(config)["terms"]["settings"])
+    except (ValueError, KeyError, TypeError):
+        return {}
+
+
+def hub_state(config: RunConfig) -> dict[str, Any]:
+    """Return the manifest of the state of the run's hub; nothing if that is not on this machine."""
     if not config.transport.traits.uses_hub:
         return {}
     try:
-        return dict(json.loads((folder_of(config) / STATE).read_bytes())["terms"]["settings"])
-    except (OSError, ValueError, KeyError, TypeError):  # the hub reports a damaged state
+        return dict(json.loads((folder_of(config) / STATE).read_bytes()))
+    except (OSError, ValueError, TypeError):  # the hub reports a damaged state
         return {}
 
 

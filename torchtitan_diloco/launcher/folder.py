@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.folders import LAUNCH_RECORD
 from torchtitan_diloco.durable import lock_file, write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.reading import read_island, read_state, run_events
@@ -26,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 LOCK = ".lock"
 CONFIG = "config.toml"
-RUN = "run.json"
+RUN = LAUNCH_RECORD
 ALERTS = "alerts.json"
 SERVER_LOGS = ("lighthouse.log", "hub.log")
 HUB_STATE = "syncer"

@@ -243,6 +243,26 @@ class RunSpec:
         more_steps = self.settings["training.steps"] > other.settings["training.steps"]
         return differing == {"training.steps"} and more_steps
 
+    def require_change_of(self, old: "RunSpec", why: str, *, amend: bool, others: Sequence[int] = ()) -> None:
+        """Raise RequestError unless a stopped run may continue with this spec. See `Hello.taken_over`."""
+        if changed(identity_in(old.settings), identity_in(self.settings)) or (
+            CHAT_ENCODING in self.differences(old)
+        ):
+            raise RequestError(
+                "refused", f"{why}; a run cannot change its model, so restore these or start a branch"
+            )
+        if {HELD_OUT_FROM, "data.held_out"}.intersection(self.differences(old)) == {HELD_OUT_FROM}:
+            placement = old.settings.get(HELD_OUT_FROM, "end")
+            raise RequestError("refused", f'{why}; set data.held_out_from = "{placement}" on this island')
+        if not self.prolong(old):
+            if others:
+                why = f"{why}; only a stopped run can be changed, and islands {others} were in it when the hub went down"
+                # They may be gone in a moment.
+                raise Busy(why, RETRY_S) if amend else RequestError("refused", why)
+            if not (amend or (self.is_elastic and self.differences(old) == [SETTING])):
+                how = "to continue with other settings, start an island with island.amend = true"
+                raise RequestError("refused", f"{why}; {how}")
+
     def carry(self, state: OuterState) -> OuterState | None:
         """Convert a state from another spec to this one. Return None if it is incompatible."""
         new, old = self.blank(), state
@@ -408,23 +428,8 @@ class Hello:
             returning: Islands that may still be in the run.
             why: How the specs differ.
         """
-        if changed(identity_in(old.settings), identity_in(self.spec.settings)) or (
-            CHAT_ENCODING in self.spec.differences(old)
-        ):
-            raise RequestError(
-                "refused", f"{why}; a run cannot change its model, so restore these or start a branch"
-            )
-        if {HELD_OUT_FROM, "data.held_out"}.intersection(self.spec.differences(old)) == {HELD_OUT_FROM}:
-            placement = old.settings.get(HELD_OUT_FROM, "end")
-            raise RequestError("refused", f'{why}; set data.held_out_from = "{placement}" on this island')
-        if not self.spec.prolong(old):
-            if others := sorted({*returning} - {self.member.island}):
-                why = f"{why}; only a stopped run can be changed, and islands {others} were in it when the hub went down"
-                # They may be gone in a moment.
-                raise Busy(why, RETRY_S) if self.amend else RequestError("refused", why)
-            if not (self.amend or (self.spec.is_elastic and self.spec.differences(old) == [SETTING])):
-                how = "to continue with other settings, start an island with island.amend = true"
-                raise RequestError("refused", f"{why}; {how}")
+        others = sorted({*returning} - {self.member.island})
+        self.spec.require_change_of(old, why, amend=self.amend, others=others)
         carried = self.spec.carry(state)
         if carried is None:
             raise RequestError("refused", f"{why}; this cannot be changed in a run")

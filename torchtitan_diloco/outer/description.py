@@ -6,7 +6,7 @@ from typing import Annotated, Any, NotRequired, TypedDict
 from msgspec import Meta
 
 from torchtitan_diloco.outer import rollback
-from torchtitan_diloco.outer.amendments import Amendment
+from torchtitan_diloco.outer.amendments import Amendment, in_order
 from torchtitan_diloco.outer.leases import Leases
 from torchtitan_diloco.outer.moments import MOMENTS
 from torchtitan_diloco.outer.optim.registry import is_state_name
@@ -82,3 +82,8 @@ def extra_names(entry: Mapping[str, Any]) -> list[str]:
 def amendments_of(entry: Mapping[str, Any]) -> tuple[Amendment, ...]:
     """Parse the amendments of a fragment description. Raises ValueError, KeyError or TypeError if malformed."""
     return tuple(map(Amendment.from_json, entry.get("amendments", ())))
+
+
+def agreed_in(description: Mapping[str, Any]) -> tuple[Amendment, ...]:
+    """Parse the amendments of a state description. Raises ValueError, KeyError or TypeError if malformed."""
+    return in_order(a for entry in description["fragments"] for a in amendments_of(entry))

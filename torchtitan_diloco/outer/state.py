@@ -23,6 +23,7 @@ from torchtitan_diloco.outer.description import (
     leases_of,
     parse_description,
 )
+from torchtitan_diloco.outer.description import agreed_in as agreed_in
 from torchtitan_diloco.outer.digest import Checksum, digest, is_finite, link
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
@@ -475,11 +476,6 @@ def _adapted_step(
     storage: StateStorage, optimizer: OuterOptimizer, state: FragmentState, merged: Merged
 ) -> OuterStepResult:
     return storage.outer_step(optimizer.adapted(merged.heaviest), state, merged)
-
-
-def agreed_in(description: Mapping[str, Any]) -> tuple[Amendment, ...]:
-    """Parse the amendments of a state description. Raises ValueError, KeyError or TypeError if malformed."""
-    return in_order(a for entry in description["fragments"] for a in amendments_of(entry))
 
 
 def step_into(

@@ -9,9 +9,8 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.island.resume_rules import LoopLayout
 from torchtitan_diloco.outer.fragments import fingerprint
-from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of
 from torchtitan_diloco.outer.state import agreed_in
 from torchtitan_diloco.semi_sync.budget import MergedTokens
@@ -52,7 +51,13 @@ def restore_loop(
     """Load the result of ``describe_loop`` on every rank. Raises ValueError if it does not fit the settings."""
     own = description["own"]
     outer = description["outer"]
-    _require_same_layout(loop, own, fragments=len(outer["fragments"]))
+    LoopLayout(
+        fragments=len(loop.fragments),
+        fingerprint=fingerprint(loop.fragments),
+        intervals=_sync_intervals(loop),
+        is_leased=loop.data.is_leased,
+        has_budget=loop.budget is not None,
+    ).require_fit(description)
     _restore_own(loop, own, outer, tensors)
     if gateway:
         placeholders = [torch.empty(0, dtype=torch.float32) for _ in loop.fragments]
@@ -62,28 +67,7 @@ def restore_loop(
     loop.rollbacks = rollbacks_of(outer)
     agreed = agreed_in(outer)
     loop.live_config.restore(agreed)
-    if loop.budget is None and (tokens := AgreedBudget.of(agreed).tokens):
-        raise ValueError(f"its run has a token budget; set training.tokens back, to {tokens}")
     loop.follow_run(agreed, MergedTokens(*own["merged"]) if "merged" in own else None)
-
-
-def _require_same_layout(loop: LoopState, own: Mapping[str, Any], fragments: int) -> None:
-    if fragments != len(loop.fragments):
-        raise ValueError(f"it has {fragments} fragments; set semi_sync.fragments back, to {fragments}")
-    if own["layout"] != fingerprint(loop.fragments):
-        raise ValueError(
-            "it belongs to a model with other parameters, or to a different partition into fragments"
-        )
-    every, run = _sync_intervals(loop)
-    was, run_was = own["sync_every"]
-    # Only the ratio matters, since it converts the island's steps to the run's.
-    if every * run_was != was * run:
-        raise ValueError(
-            f"the island's sync_every was {was} with the run's at {run_was}, and is now {every} with the run's "
-            f"at {run}, so its steps would be renumbered; set [[islands]] semi_sync.sync_every back"
-        )
-    if "leases" in own and not loop.data.is_leased:
-        raise ValueError(f'its run has elastic data, and cannot switch back; set {SETTING} = "{ELASTIC}"')
 
 
 def _restore_own(

@@ -234,6 +234,10 @@ def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
     document: dict[str, Any] = tomli.loads(run.path.read_text("utf-8-sig"))
     document.setdefault("job", {})["name"] = run.config.job.name
     document.setdefault("transport", {}).update(transport)
+    if run.config.semi_sync.num_islands < len(
+        run.config.islands
+    ):  # the hub's state may have supplied the number
+        document.setdefault("semi_sync", {})["num_islands"] = run.config.semi_sync.num_islands
     for table in document.get("islands", ()):
         if table["id"] == island:
             for key in transport:

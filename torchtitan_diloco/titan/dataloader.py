@@ -22,9 +22,10 @@ from torchtitan_diloco.data.reading.samples import (
     reopen,
     require_embeddings,
 )
-from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source
 from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.resume_rules import require_same_corpora, require_same_order
 from torchtitan_diloco.titan.api import BaseDataLoader
 
 logger = logging.getLogger(__name__)
@@ -203,20 +204,9 @@ class CorpusDataLoader(BaseDataLoader):
                 "checkpoint.folder: the checkpoint has no positions by stream (it is from an earlier release); "
                 "choose another job.name, or another checkpoint.load_step"
             )
-        config = self._config
-        for key in ("seed", "shards"):
-            if state_dict[key] != (here := getattr(config, key)):
-                raise UserError(
-                    f"data.{key}: was {state_dict[key]} in the checkpoint and is {here} now, so samples that were "
-                    "read cannot be distinguished from new ones; set it back"
-                )
+        require_same_order(state_dict, self._config.seed, self._config.shards)
         positions: dict[str, int] = json.loads(state_dict["positions"])
-        if unknown := check_streams(positions, self.sources):
-            raise UserError(
-                f"data.sources.path: the checkpoint was made with another corpus (digest {unknown[0].split('/')[0]}; "
-                f"here {', '.join(source.name for source in self.sources)}); use the checkpoint's corpus, with the "
-                "same data.held_out and data.held_out_from, or start a branch (docs/guides/data.md#change-the-data-of-a-run)"
-            )
+        require_same_corpora(positions, self.sources)
         self.walk.assign(positions)
         self.placed = True
 

@@ -8,11 +8,12 @@ from typing import Any
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.checkpoint.commit_marker import Files
-from torchtitan_diloco.checkpoint.model_record import TOKENIZER, ModelRecord, describe_changes, resumed_record
+from torchtitan_diloco.checkpoint.model_record import ModelRecord, describe_changes, resumed_record
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.preparing.tokenizer import read_tokenizer_files
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.resume_rules import how_to_restore, require_same_model
 from torchtitan_diloco.outer.identity import Identity, changed, identity_in
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED
 from torchtitan_diloco.titan.identity import tokenizer_identity
@@ -44,11 +45,7 @@ def check_resume(now: ModelRecord, folder: Path, files: Files) -> None:
     trained = ModelRecord.read(folder, files, "checkpoint.folder")
     if trained is None:
         return
-    if names := changed(trained.identity, now.identity):
-        raise UserError(
-            f"checkpoint.folder: {folder} holds another model: {describe_changes(names, trained.identity, now.identity)}. "
-            f"{_restore(names, folder)}, or change the model in a branch with another job.name"
-        )
+    require_same_model(trained.identity, now.identity, folder)
     if names := sorted({name for name, _ in trained.tokenizer.items() ^ now.tokenizer.items()}):
         logger.warning(
             "model.hf_assets_path: %s changed since %s was saved. Training is not affected; later checkpoints and "
@@ -99,14 +96,7 @@ def check_branch(now: Identity, point: BranchPoint, chosen: Collection[str], all
     if refused := [name for name in names if name not in intended]:
         raise UserError(
             f"{SETTING}: {folder} holds another model: {describe_changes(refused, trained, now)}. "
-            f"{_restore(refused, folder)}; if the change is intended, set checkpoint.allow_changes = "
+            f"{how_to_restore(refused, folder)}; if the change is intended, set checkpoint.allow_changes = "
             f"{json.dumps([*allowed, *refused])}"
         )
     return f"the branch changes the model: {describe_changes(names, trained, now)}" if names else ""
-
-
-def _restore(names: Collection[str], folder: Path) -> str:
-    if any(name.startswith("tokenizer.") for name in names) and (folder / TOKENIZER).is_dir():
-        settings = "" if all(name.startswith("tokenizer.") for name in names) else "the settings, and "
-        return f"Restore {settings}model.hf_assets_path from the copy in {folder / TOKENIZER}"
-    return "Restore the earlier values"

@@ -88,14 +88,14 @@ def test_a_site_that_joins_late_at_a_lighthouse_warms_up(command):
     assert load_config("run.toml").config.island.rewarm_steps == DEFAULT_STEPS
 
 
-def test_a_large_run_on_two_sites_has_at_most_29_keys(command):
+def test_a_large_run_on_two_sites_has_at_most_30_keys(command):
     command(f"init --sites snellius leonardo {WAN} --model llama3:8B")
     paths = {
         tuple(part for part in path if isinstance(part, str))
         for path in key_lines(Path("run.toml").read_text())
     }
     tables = {path[:end] for path in paths for end in range(len(path))}
-    assert 20 < len(paths - tables) <= 29
+    assert 20 < len(paths - tables) <= 30
 
 
 def test_the_small_recipe_is_what_init_writes_for_its_sites(command):

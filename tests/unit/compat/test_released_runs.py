@@ -26,6 +26,7 @@ from torchtitan_diloco.cli.local.launch import prepare_data
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import register_transport
+from torchtitan_diloco.findings.stored_run import run_findings
 from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.outer.codec.registry import register_codec
 from torchtitan_diloco.outer.names import add
@@ -131,6 +132,11 @@ def test_an_added_edition_is_refused_until_the_listed_keys_are_kept(
     result = scenario.resume(file)
     assert_contains(plain(result), values["resume"], TRAINING_TOLERANCE)
     assert_contains(plain(result["losses"]), values["resume"]["losses"], 1e-4)
+
+
+def test_a_stored_run_fits_its_own_file() -> None:
+    resolved = load_config("tiny.toml")
+    assert list(run_findings(resolved, resolved.config, at_site=True, may_connect=False)) == []
 
 
 def test_a_stored_hub_alone_refuses_an_added_edition() -> None:

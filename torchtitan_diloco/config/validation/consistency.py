@@ -1,7 +1,7 @@
 """The settings every island of a run must share, compared when an island joins."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from typing import Any
 
@@ -39,6 +39,9 @@ AGREED: dict[str, str] = {
     "semi_sync": "islands must agree on what is sent when and on how it is merged (all but `guard`)",
 }
 """Key or section -> why islands must agree on it; compared when an island joins."""
+
+MANIFEST = "data manifest"
+"""The compared setting that lists the digests of the sources."""
 
 _EXEMPT = "semi_sync.guard."  # each island sends these settings with its deltas
 
@@ -150,9 +153,19 @@ def agreement(config: RunConfig) -> dict[str, Any]:
     Raises:
         UserError: the tokenizer is missing.
     """
-    values = comparable({key: get(config, key) for key in (*keys(), *options(config)) if must_agree(key)})
+    values = agreed_settings(config)
     values["model.tokenizer"] = tokenizer_digest(config.model.hf_assets_path)
     return dict(sorted(values.items()))
+
+
+def agreed_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the part of the `agreement` that needs no files."""
+    return comparable({key: get(config, key) for key in (*keys(), *options(config)) if must_agree(key)})
+
+
+def corpus_agreement(config: RunConfig, digests: Iterable[str]) -> dict[str, Any]:
+    """Return what islands compare of their sources, whose ``digests`` are given."""
+    return {"data.shared": config.data.shared, MANIFEST: sorted(digests) if config.data.shared else []}
 
 
 def inner_settings(config: RunConfig) -> dict[str, str]:

@@ -96,6 +96,7 @@ class Service:
         self.status: Callable[[], dict[str, Any]] = partial(status_of, hub)
         """Builds the response to GET /status."""
         routes: list[tuple[str, str, Handler]] = [
+            ("GET", "/terms", self._terms),
             ("POST", "/join", self._join),
             ("POST", "/admit", self._admit),
             ("POST", "/beat", self._beat),
@@ -273,6 +274,12 @@ class Service:
         return found
 
     # ---- membership ------------------------------------------------------------------------------------------------
+
+    async def _terms(self, request: Request) -> Response:
+        run = self.hub.run
+        if run.spec is None or run.state is None:
+            return JSONResponse({})
+        return JSONResponse({"terms": run.spec.to_json(), "state": run.state.describe()})
 
     async def _join(self, request: Request) -> Response:
         member = member_of(request)

@@ -44,6 +44,7 @@ def build(recipe: Draft, inputs: Inputs) -> Draft:
         islands.add_islands(draft, inputs, profiles, model)
         draft = sizing.fitted_to_sites(draft, planner)
         draft.remarks += prediction.remarks(draft, planner)
+    draft.put("semi_sync.num_islands", len(profiles), "at the start; keep it when you add a site")
     downloads += contents.corpus_commands(draft, inputs)
     if closed := sorted({each.name for each in profiles if each.site.network == "closed"}):
         draft.remarks.append(

@@ -1,0 +1,317 @@
+"""Compare a file with the run that has begun, by the rules that a job would meet after its queue.
+
+The hub's state speaks for the whole run. A checkpoint speaks only for its island, because the other islands may have
+changed their settings since. What cannot be read or reached here is left to the job.
+"""
+
+import json
+import os
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
+from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_checkpoint
+from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.tokenizer import tokenizer_digest
+from torchtitan_diloco.config.validation.consistency import (
+    MANIFEST,
+    agreed_settings,
+    corpus_agreement,
+    must_agree,
+)
+from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
+from torchtitan_diloco.data.manifest import load_manifest
+from torchtitan_diloco.data.reading.held_out import split
+from torchtitan_diloco.data.reading.run_sources import (
+    CORPORA,
+    Placement,
+    held_out_placement,
+    recorded_placement,
+    retired_sources,
+)
+from torchtitan_diloco.data.reading.samples import Identities, Retired, is_verified, open_samples
+from torchtitan_diloco.data.reading.streams import Source
+from torchtitan_diloco.data.tokens.listing import is_token_source
+from torchtitan_diloco.errors import Absent, Finding, UserError
+from torchtitan_diloco.findings.model import blank_model
+from torchtitan_diloco.island.edition_change import hub_state
+from torchtitan_diloco.island.resume_rules import (
+    LoopLayout,
+    require_same_corpora,
+    require_same_model,
+    require_same_order,
+)
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.run_terms import fetch_terms
+from torchtitan_diloco.outer.amendments import TOKENS, Amendment, amended, differences
+from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.description import agreed_in
+from torchtitan_diloco.outer.features import required_by
+from torchtitan_diloco.outer.leases import ELASTIC
+
+COUNT = "semi_sync.num_islands"
+GUIDE = "docs/guides/changes.md"
+STOP_ALL = f"run `slurm drain` at every site before you submit this file at any ({GUIDE}#other-settings)"
+_MALFORMED = (OSError, ValueError, KeyError, TypeError)
+_PARTITION = ("model.", "semi_sync.fragment", "semi_sync.module_fqns_per_fragment")
+"""Prefixes of the settings that shape the model or its fragments."""
+
+Settings = Mapping[str, Any]
+Described = Mapping[str, Any]
+"""The JSON of a hub's state, or of a checkpoint's outer state."""
+
+
+def counts_tables(resolved: Resolved) -> bool:
+    """Return whether a table that is added for a later site would also raise ``semi_sync.num_islands``."""
+    is_implied = resolved.origins[COUNT] == resolved.origins["islands"]
+    return bool(resolved.config.islands) and is_implied and resolved.config.data.assignment == ELASTIC
+
+
+def initial_islands(resolved: Resolved) -> int | None:
+    """Return the islands that the run began with, if the hub's state is here and the file has gained tables since."""
+    with suppress(*_MALFORMED):
+        count = int(hub_state(resolved.config)["terms"]["settings"][COUNT])
+        if counts_tables(resolved) and count < resolved.config.semi_sync.num_islands:
+            return count
+    return None
+
+
+def run_findings(
+    resolved: Resolved, config: RunConfig, *, at_site: bool, may_connect: bool
+) -> Iterator[Finding]:
+    """Yield an error for each change that a job of one island would be refused for.
+
+    Args:
+        config: The island's settings.
+        at_site: Whether the corpora and the tokenizer on this machine are those of the island.
+        may_connect: Whether to ask the hub, if its state is not on this machine.
+    """
+    try:
+        config = with_cooldown(config)
+    except Absent:  # the branch point may be only at the sites
+        return
+    hub = hub_state(config)
+    if not hub and may_connect and _can_ask(config):
+        try:
+            hub = fetch_terms(config)
+        except ConnectionError as error:
+            yield Finding(f"the file was not compared with the hub's run ({error})", severity="note")
+        except UserError as error:  # the hub may be about to restart with this file
+            yield Finding(str(error), "jobs cannot train until that is corrected")
+    checkpoint = resumed_checkpoint(config) if at_site else None
+    if not (hub or checkpoint):
+        return
+    corpora = _corpora(config) if at_site else {}
+    if checkpoint and checkpoint[1].settings:
+        try:
+            yield from _checkpoint_findings(resolved, config, *checkpoint, corpora, has_hub=bool(hub))
+        except UserError as error:
+            yield Finding.of(error).with_severity("error")
+            return  # the hub's remedies would not help
+        except _MALFORMED:
+            yield Finding(f"the file was not compared with {checkpoint[0]}, which cannot be read")
+    with suppress(*_MALFORMED):  # the hub reports a damaged state
+        if hub and hub["terms"]["run_id"] == config.job.name and config.semi_sync.traits.shared_anchor:
+            yield from _hub_findings(resolved, config, hub, _known_settings(config, corpora, at_site))
+
+
+def _can_ask(config: RunConfig) -> bool:
+    transport = config.transport
+    has_address = transport.urls and all(
+        each.key != "transport.urls" for each in placeholder_warnings(config)
+    )
+    return bool(transport.traits.hub_http and has_address and os.path.isfile(transport.token_file))
+
+
+def _corpora(config: RunConfig) -> Identities:
+    """Identify the sources for which that needs no preparation and no pass over their tokens."""
+    found: dict[str, Any] = {}
+    for source in config.data.sources:
+        with suppress(UserError, OSError):  # other checks report a missing or damaged corpus
+            if not is_token_source(source.path):
+                manifest = load_manifest(source.path)
+                found[source.path] = {"digest": manifest.digest, "sequences": manifest.counts.sequences}
+            elif not source.prepare_from and is_verified(source.path):
+                samples = open_samples(source, config.model.hf_assets_path, config.training.seq_len)
+                found[source.path] = {"digest": samples.digest, "sequences": len(samples)}
+    return {**found, **retired_sources(config)}
+
+
+def _shared_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the settings that islands compare, except those that neither a hub nor a checkpoint records."""
+    return {key: value for key, value in agreed_settings(config).items() if not key.startswith("transport.")}
+
+
+def _known_settings(config: RunConfig, corpora: Identities, at_site: bool) -> dict[str, Any]:
+    """Return as many of the settings that the island sends to its hub as this machine can tell."""
+    known = _shared_settings(config)
+    with suppress(UserError, OSError):
+        known |= {"model.tokenizer": tokenizer_digest(config.model.hf_assets_path)} if at_site else {}
+    if config.data.sources:
+        known["data.shared"] = config.data.shared
+        with suppress(KeyError):
+            known |= corpus_agreement(config, [corpora[one.path]["digest"] for one in config.data.sources])
+    return known
+
+
+# ---- the hub ---------------------------------------------------------------------------------------------------------
+
+
+def _hub_findings(
+    resolved: Resolved, config: RunConfig, hub: Described, known: Settings
+) -> Iterator[Finding]:
+    theirs = hub["terms"]["settings"]
+    mine = {**{key: value for key, value in theirs.items() if not must_agree(key)}, **known}
+    if config.data.shared and len(mine.get(MANIFEST, ())) != len(config.data.sources):
+        mine[MANIFEST] = [
+            source.path for source in config.data.sources
+        ]  # they differ, whatever their digests
+    amendments = agreed_in(hub["state"])
+    yield from _budget_findings(mine, theirs, amendments)
+    changed = differences(mine, theirs, amended(amendments))
+    if COUNT in changed and counts_tables(resolved):
+        yield _added_table(theirs[COUNT], mine[COUNT])
+    elif changed:
+        yield _hub_verdict(config, hub, mine, amended(amendments))
+
+
+def _hub_verdict(config: RunConfig, hub: Described, mine: Settings, exempt: Collection[str]) -> Finding:
+    """Judge changed settings as the hub does if no other island is training."""
+    from torchtitan_diloco.net.hub_messages import RunSpec  # slow: imports torch
+
+    stored = RunSpec.from_json(hub["terms"])
+    spec = replace(stored, settings=mine, features=tuple(required_by(mine)))
+    why = stored.disagreement(spec, exempt)
+    try:
+        spec.require_change_of(stored, why, amend=config.island.amend)
+    except RequestError:
+        remedy = f"set that back, or follow {GUIDE}#other-settings"
+        return Finding(f"the hub would refuse this file: {why}", remedy, severity="error")
+    return Finding(f"the hub takes this file only while no other island trains: {why}", STOP_ALL)
+
+
+def _added_table(was: int, now: int) -> Finding:
+    return Finding(
+        f"{COUNT}: the run has {was}, and the [[islands]] tables make it {now}",
+        f"write num_islands = {was} under [semi_sync], which stays the same when a site joins or retires ({GUIDE})",
+        severity="error",
+    )
+
+
+def _budget_findings(
+    mine: Settings, theirs: Settings, amendments: Collection[Amendment]
+) -> Iterator[Finding]:
+    budget = AgreedBudget.of(amendments).tokens
+    if 0 < mine.get(TOKENS, 0) < min(budget, theirs.get(TOKENS, 0)):
+        yield Finding(
+            f"{TOKENS}: {mine[TOKENS]:,} has no effect, because the run has adopted {budget:,}",
+            f"to shorten the run, use `amend --{TOKENS}`",
+        )
+
+
+# ---- the island's checkpoint -----------------------------------------------------------------------------------------
+
+
+def _checkpoint_findings(
+    resolved: Resolved,
+    config: RunConfig,
+    folder: Path,
+    record: ModelRecord,
+    corpora: Identities,
+    *,
+    has_hub: bool,
+) -> Iterator[Finding]:
+    """Raise UserError if the island could not resume. Without ``has_hub``, also warn of what its peers compare."""
+    before = msgspec.convert(record.settings, RunConfig)
+    before.debug.seed = config.debug.seed  # not recorded
+    theirs = _shared_settings(before)
+    mine = _shared_settings(config)
+    has_loop = config.semi_sync.traits.shared_anchor and before.semi_sync.traits.shared_anchor
+    has_loop = has_loop and (folder / DESCRIPTION).exists()
+    description = json.loads((folder / DESCRIPTION).read_bytes()) if has_loop else {}
+    amendments = agreed_in(description["outer"]) if "outer" in description else ()
+    if CORPORA in record.settings and "dataloader" not in config.checkpoint.exclude_from_loading:
+        yield from _data_findings(config, before, record.settings, corpora)
+    changed = differences(mine, theirs, amended(amendments))
+    _require_same_layout(config, folder, record, description, changed)
+    if has_hub:
+        return
+    yield from _budget_findings(mine, theirs, amendments)
+    if config.data.shared and len(config.data.sources) > len(before.data.sources):
+        changed.append("data.sources")
+    if COUNT in changed and counts_tables(resolved):
+        yield _added_table(theirs[COUNT], mine[COUNT])
+    elif changed and config.semi_sync.num_islands > 1 and not config.semi_sync.traits.standalone:
+        keys = ", ".join(changed)
+        yield Finding(f"the islands must agree on {keys}, and {folder} has other values", STOP_ALL)
+
+
+def _data_findings(
+    config: RunConfig, before: RunConfig, saved: Settings, here: Identities
+) -> Iterator[Finding]:
+    if not (config.data.sources and saved[CORPORA]):
+        return
+    require_same_order(saved["data"], config.data.seed, config.data.shards)
+    if before.training.seq_len == config.training.seq_len:
+        here = {**saved[CORPORA], **here}  # a purged corpus may be on its way back
+        if absent := [source.path for source in config.data.sources if source.path not in here]:
+            yield Finding(
+                f"data.sources: {absent[0]} is new, and cannot be compared with the run until it is prepared and verified",
+                "a run resumes only on the same tokens (docs/guides/data.md#change-the-data-of-a-run)",
+            )
+            return
+    earlier = _sources(before, saved[CORPORA], recorded_placement(saved))
+    streams = [stream for source in earlier for stream in source.streams]
+    require_same_corpora(streams, _sources(config, here, held_out_placement(config)))
+
+
+def _sources(config: RunConfig, corpora: Identities, placement: Placement) -> list[Source]:
+    """Return the known sources under the names that the data loader gives them."""
+
+    def cut(table: DataSource) -> Source:
+        whole = Retired(table.path, corpora[table.path]["digest"], corpora[table.path]["sequences"])
+        samples, _ = split(whole, config.data.held_out, placement)
+        return Source.cut(samples.digest, len(samples), shards=config.data.shards, seed=config.data.seed)
+
+    return [cut(table) for table in config.data.sources if table.path in corpora]
+
+
+def _require_same_layout(
+    config: RunConfig, folder: Path, record: ModelRecord, description: Described, changed: Collection[str]
+) -> None:
+    """Compare the model and its outer loop. Building the model takes seconds, so that needs one of its settings to differ."""
+    model = None
+    if any(key.startswith(_PARTITION) for key in changed):
+        model = blank_model(config)
+        from torchtitan_diloco.titan.identity import (
+            architecture,  # imports TorchTitan, so it must come second
+        )
+
+        require_same_model(record.identity, architecture(model.spec), folder)
+    if "own" not in description:
+        return
+    sync = config.semi_sync
+    layout = LoopLayout(
+        fragments=len(description["outer"]["fragments"]),
+        fingerprint=description["own"]["layout"],
+        intervals=(config.island.own_sync_every or sync.sync_every, sync.sync_every),
+        is_leased=config.data.assignment == ELASTIC,
+        has_budget=bool(config.training.tokens),
+    )
+    if model and not config.model.freeze:  # only the job knows whether frozen parameters are exchanged
+        from torchtitan_diloco.outer.fragments import fingerprint
+        from torchtitan_diloco.semi_sync.partition import partition
+
+        fragments = partition(sync, model.specs)
+        layout = replace(layout, fragments=len(fragments), fingerprint=fingerprint(fragments))
+    try:
+        layout.require_fit(description)
+    except ValueError as error:
+        raise UserError(f"checkpoint.folder: the outer state of {folder} does not fit: {error}") from None

@@ -1,0 +1,43 @@
+"""Ask a hub for the run's settings, without joining the run."""
+
+from typing import Any
+
+import httpx
+
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.auth_tokens import read_token
+from torchtitan_diloco.net.http_client import EPOCH, ISLAND, RUN, as_header, make_client, route_to
+from torchtitan_diloco.net.tls import client_context
+
+ROUTE = "/terms"
+TIMEOUT_S = 5.0
+
+
+def fetch_terms(config: RunConfig) -> dict[str, Any]:
+    """Return the run's ``terms`` and ``state`` as the hub stores them; nothing before the run has begun.
+
+    Raises:
+        ConnectionError: No address leads to a hub that has the route. Releases up to 0.7.0 lack it.
+        UserError: The hub refuses the island, or the token, the CA file or the proxy cannot be used.
+    """
+    transport = config.transport
+    headers = {
+        RUN: as_header(config.job.name),
+        ISLAND: str(config.island.id),
+        "authorization": f"Bearer {read_token(transport.token_file)}",
+    }
+    trusted = client_context(transport.ca_file)
+    problems = []
+    with make_client(transport.urls, headers, trusted, 1, httpx.Timeout(TIMEOUT_S)) as client:
+        for url in transport.urls:
+            try:
+                response = client.get(url.rstrip("/") + ROUTE)
+                if EPOCH in response.headers and response.is_success:
+                    return dict(response.json())
+                if EPOCH in response.headers and response.status_code in (403, 409):
+                    raise UserError(f"{url} refuses island {config.island.id}: {response.json()['error']}")
+                problems.append(f"{route_to(url)} answers {response.status_code}")
+            except (httpx.HTTPError, httpx.InvalidURL, ValueError, KeyError, TypeError) as error:
+                problems.append(f"{route_to(url)}: {str(error) or type(error).__name__}")
+    raise ConnectionError(", and ".join(problems))
