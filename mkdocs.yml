@@ -61,6 +61,7 @@ nav:
       - Hub: guides/hub.md
       - Spool: guides/spool.md
       - Slurm: guides/slurm.md
+      - Change a running run: guides/changes.md
       - Large models: guides/large-models.md
   - Guides to operation:
       - Long runs: guides/long-runs.md
