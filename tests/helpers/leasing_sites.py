@@ -26,6 +26,13 @@ def source(name="a", samples=1500, shards=16, **more):
     return Source.cut(name * 12, samples, shards=shards, seed=0, **more)
 
 
+def early_repeats(merged, samples):
+    """Count the samples of later epochs that stand in for unread ones. ``merged`` has a flag per sample, epoch by epoch."""
+    merged = np.ravel(merged)
+    ends = range(samples, len(merged), samples)
+    return int(max(min((~merged[:end]).sum(), merged[end:].sum()) for end in ends))
+
+
 class Marking(LeasedFeed):
     """Each step adds 1 to the coordinates of its samples, in every fragment."""
 

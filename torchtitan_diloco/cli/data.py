@@ -256,7 +256,8 @@ class Inspect:
 class Audit:
     """Count the samples that a run consumed, lost, repeated and deferred, per source and epoch, and its merged tokens.
 
-    Exits with 1 if a sample was consumed twice, or if the islands' ledgers conflict.
+    Exits with 1 if a sample was consumed twice in one epoch, or if the islands' ledgers conflict. Text that was repeated
+    while other text is unread is reported, with exit code 0.
     """
 
     runs: Annotated[tuple[Path, ...], tyro.conf.Positional, shown("RUN...")]

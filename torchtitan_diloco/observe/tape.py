@@ -83,6 +83,11 @@ def has_guard_slots(run: str, island: int) -> bool:
     return next(line for line in read_tape(run, island) if line["kind"] == "start").get("guard_slots") is True
 
 
+def has_bounded_leases(run: str, island: int) -> bool:
+    """Return whether an island was recorded with leases that shrink near an epoch's end. Raises UserError."""
+    return read_tape(run, island)[0].get("bounded_leases") is True
+
+
 def read_script(run: str) -> dict[int, list[int]]:
     """Return slot -> islands whose submissions it consumed. Raises UserError."""
     first = min(recorded_islands(run), default=0)

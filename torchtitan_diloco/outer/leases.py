@@ -152,6 +152,23 @@ class Pool:
             region -= parse_name(name).block(self.layout, lease.done, lease.size)
         return region
 
+    def count_consumed(self) -> int:
+        """Count the samples of ``consumed``, without building their region."""
+        taken = sum(map(self.layout.size, self.free.missing(Block(self.layout.everything, 0))))
+        return taken - sum(lease.size - lease.done for lease in self.leases.values())
+
+    def rest_of_epoch(self, mask: int) -> tuple[int, int]:
+        """Return the first epoch with uncommitted samples in these shards, and the number of its free samples there."""
+        layout = self.layout
+        places = [self.free.first(layout, mask, 1)[-1].end - 1]
+        for name, lease in self.leases.items():
+            about = parse_name(name)
+            if about.mask & mask and lease.done < lease.size:
+                places.append(layout.after(about.mask, about.begin, lease.done + 1) - 1)
+        epoch = min(places) // layout.samples
+        free = self.free.blocks(Block(mask, 0, (epoch + 1) * layout.samples))
+        return epoch, sum(map(layout.size, free))
+
 
 class _Draft:
     """A pool while a slot changes it."""

@@ -97,6 +97,8 @@ class DataAssignment:
 
     is_leased = False
     """Whether this is a ``LeasedData``."""
+    has_bounded_leases = False
+    """Whether a ``LeaseTerm`` shortens them. It does not in the replay of a tape from before 0.8.0."""
 
     def __init__(
         self,

@@ -1,6 +1,7 @@
 """One island's side of elastic data: which leases it reads, what it claims, and what its headers ask for."""
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -12,6 +13,8 @@ from torchtitan_diloco.outer.state import OuterState
 
 NEWCOMER_LANES = 4
 """Least number of parts into which the shards are divided for islands without a lease."""
+SURPLUS = 2 * FULL
+"""Terms of samples beyond which an island gives leases back, once its term is shortened."""
 
 Positions = Mapping[str, int]
 
@@ -25,10 +28,11 @@ class LeaseHolder:
 
     Args:
         founders: The number of initial members.
-        term: See ``outer.leases.Request``.
+        term: The longest term. See ``outer.leases.Request``.
 
     Attributes:
         committed: The committed positions of the island's leases, as of the latest table that listed each.
+        masks: The island's shards of each source.
     """
 
     def __init__(
@@ -37,8 +41,10 @@ class LeaseHolder:
         self._known = set(range(founders))
         self._island = island
         self._layouts = layouts
+        self._longest = term
         self._term = term
-        self._masks = {source: parse_mask(holds[source]) for source in layouts}
+        self._leads: dict[str, float] = {}
+        self.masks = {source: parse_mask(holds[source]) for source in layouts}
         self.committed: dict[str, int] = {}
         self._given_up: dict[str, int] = {}  # leases that are left to expire, and the turn of that decision
         self._restarts = 0
@@ -54,6 +60,14 @@ class LeaseHolder:
 
     def _pool(self, outer: OuterState, source: str) -> Pool:
         return (outer.leases or Leases()).pool(source, self._layouts[source], outer.positions)
+
+    def pools(self, outer: OuterState) -> dict[str, Pool]:
+        return {source: self._pool(outer, source) for source in self._layouts}
+
+    def set_term(self, term: int, leads: Mapping[str, float]) -> None:
+        """Ask for this term from now on. ``leads`` has the samples that the run may commit until a claim is merged."""
+        self._term = term
+        self._leads = dict(leads) if term < self._longest else {}
 
     def is_valid(self, outer: OuterState, read: Positions) -> bool:
         """Return whether the uncommitted samples are still the island's, or free."""
@@ -77,10 +91,12 @@ class LeaseHolder:
     def request(self, outer: OuterState, spans: Spans, per_term: Mapping[str, float]) -> Request:
         """Ask for ``per_term`` samples of each source, and keep the leases that have samples left and are wanted."""
         table = outer.leases or Leases()
+        surplus = self._surplus(self._own(outer))
         keep = []
         for name, (position, stop) in spans.items():
             is_unread_claim = not position and name not in table.positions
-            if position < stop and not is_unread_claim and per_term[parse_name(name).source]:
+            is_wanted = per_term[parse_name(name).source] and name not in surplus
+            if position < stop and not is_unread_claim and is_wanted:
                 keep.append(name)
         return Request(
             term=self._term,
@@ -88,6 +104,23 @@ class LeaseHolder:
             keep=keep,
             sources={name: [*self._layouts[name], math.ceil(count)] for name, count in per_term.items()},
         )
+
+    def _surplus(self, leases: Mapping[str, Lease]) -> set[str]:
+        """Return the island's grants that it would not finish in time, as after a much faster island has joined."""
+        surplus: set[str] = set()
+        stock: Counter[str] = Counter()
+        for name in (
+            sorted(leases, key=lambda name: parse_name(name).begin) if self._term < self._longest else ()
+        ):
+            about = parse_name(name)
+            unread = leases[name].size - leases[name].done
+            if about.island != self._island or about.claim is not None or name in self._given_up:
+                continue
+            if stock[about.source] + unread > SURPLUS * leases[name].wanted:
+                surplus.add(name)
+            else:
+                stock[about.source] += unread
+        return surplus
 
     def restart(self, outer: OuterState, in_flight: Positions, skipped: Positions) -> Spans:
         """Return to the committed positions, since the island has discarded its progress.
@@ -118,7 +151,7 @@ class LeaseHolder:
         self._given_up = {
             name: since
             for name, since in self._given_up.items()
-            if name in leases or turn - since < self._term
+            if name in leases or turn - since < self._longest
         }
         spans: dict[str, tuple[int, int]] = {}
         for source in self._layouts:
@@ -135,7 +168,7 @@ class LeaseHolder:
         }
 
     def _source_spans(self, source: str, pool: Pool, turn: int, read: Positions, avoid: Positions) -> Spans:
-        """List the grants in order of place, then the claims so far unless there is a grant, then new claims."""
+        """List the grants in order of place, then the surplus and the claims unless there is a grant, then new claims."""
         names = {name: parse_name(name) for name in (*pool.leases, *read)}
         names = {name: n for name, n in names.items() if (n.source, n.island) == (source, self._island)}
         spans: dict[str, tuple[int, int]] = {}
@@ -144,18 +177,21 @@ class LeaseHolder:
         for name, position in avoid.items():
             if parse_name(name).source == source:
                 free -= pool.unleased(name, position)
-        grants_first = sorted(names.items(), key=lambda n: (n[1].claim is not None, n[1].begin, n[0]))
+        spare = self._surplus(pool.leases) | {
+            name for name, about in names.items() if about.claim is not None
+        }
+        grants_first = sorted(names.items(), key=lambda n: (n[0] in spare, n[1].begin, n[0]))
         for name, about in grants_first:
             lease = pool.leases.get(name)
             position = max(read.get(name, 0), lease.done if lease else 0)
             stop = position  # a lease that is given up keeps an empty span, which records its position
-            lacks_shards = about.mask & ~self._masks[source]
-            is_needless_claim = has_grant and about.claim is not None
-            if lacks_shards or is_needless_claim:
+            lacks_shards = about.mask & ~self.masks[source]
+            is_needless = has_grant and name in spare
+            if lacks_shards or is_needless:
                 self._given_up.setdefault(name, turn)
             if name not in self._given_up and lease:
                 stop = max(position, lease.size)
-                has_grant |= about.claim is None and position < stop
+                has_grant |= name not in spare and position < stop
             elif name not in self._given_up:
                 # The table does not list these samples, so they can be read only as far as they are free.
                 still_free = free.prefix(Block(about.mask, about.begin))
@@ -163,18 +199,20 @@ class LeaseHolder:
             spans[name] = position, stop
             free -= Block(about.mask, about.begin) if stop == END else pool.unleased(name, stop)
         if not any(stop == END for _, stop in spans.values()):
-            for block in self._claims(pool, free, self._masks[source]):
+            for block in self._claims(source, pool, free):
                 claim = LeaseName(source, block.mask, block.begin, self._island, turn, self._restarts)
                 spans[str(claim)] = 0, _length(pool.layout, block)
         # The loader reads the spans in order, so it would never get past an endless one.
         return dict(sorted(spans.items(), key=lambda item: item[1][1] == END))
 
-    def _claims(self, pool: Pool, free: Region, held: int) -> Iterator[Block]:
+    def _claims(self, source: str, pool: Pool, free: Region) -> Iterator[Block]:
         """Yield free samples beyond those that the next slot's grants can take. The last block is endless."""
+        held = self.masks[source]
         wanted = pool.wanted()
         lane = self._lane(pool.layout, held, sorted(wanted))
         # One slot may grant every island its full stock, as it does when the initial members' claims end.
-        next_grants = free.first(pool.layout, held, int(FULL * sum(wanted.values())))
+        lead = max(sum(wanted.values()), self._leads.get(source, 0.0))
+        next_grants = free.first(pool.layout, held, int(FULL * lead))
         begin = max((block.end for block in next_grants), default=0)
         for taken in free.missing(Block(lane, begin)):
             block = Block(lane, begin, taken.begin)
@@ -209,13 +247,25 @@ class LeaseHolder:
         """Record islands that may be claiming samples too."""
         self._known.update(islands)
 
+    @property
+    def islands(self) -> int:
+        """The number of islands that are known to take part."""
+        return len({self._island, *self._known})
+
     def state(self) -> dict[str, Any]:
-        return {"committed": self.committed, "given_up": self._given_up, "restarts": self._restarts}
+        return {
+            "committed": self.committed,
+            "given_up": self._given_up,
+            "restarts": self._restarts,
+            "term": self._term,
+            "leads": self._leads,
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.committed = dict(state["committed"])
         self._given_up = dict(state["given_up"])
         self._restarts = int(state["restarts"])
+        self.set_term(int(state.get("term", self._longest)), state.get("leads", {}))
 
 
 def _length(layout: Layout, block: Block) -> int:

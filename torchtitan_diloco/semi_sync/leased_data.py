@@ -6,10 +6,12 @@ from typing import Any, Protocol, cast
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk, Spans
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.observe.tape import has_bounded_leases
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.data_assignment import HEALED, DataAssignment, DataMove, SampleFeed, Sharing
 from torchtitan_diloco.semi_sync.lease_holder import LeaseHolder
+from torchtitan_diloco.semi_sync.lease_term import LeaseTerm
 
 BARRIER_TERM = 4
 """Sync intervals for which leases last if slots wait for all members. An island that misses one loses its progress anyway."""
@@ -68,11 +70,17 @@ class LeasedData(DataAssignment):
         super().__init__(feed, setup.ledger, setup.group, setup.island, config.num_islands)
         self._walk = feed.leases
         hub_clock = config.traits.hub_clock
-        self._intervals = config.decoupled.max_staleness + STALE_MARGIN if hub_clock else BARRIER_TERM
+        intervals = config.decoupled.max_staleness + STALE_MARGIN if hub_clock else BARRIER_TERM
+        self._fragments = fragments
+        self._longest = intervals * fragments
         self._demand = Demand(fragments) if hub_clock else None
         self._holder = LeaseHolder(
-            setup.island, config.num_islands, self._walk.layouts, feed.holds(), self._intervals * fragments
+            setup.island, config.num_islands, self._walk.layouts, feed.holds(), self._longest
         )
+        self._term = LeaseTerm(fragments, self._longest, has_delays=hub_clock)
+        self._drain = setup.drain
+        tape = config.decoupled.replay
+        self.has_bounded_leases = not tape or has_bounded_leases(tape, setup.island)
         self._stops: dict[str, int] = {}
         self._taken = self._walk.taken  # samples read, as of the last call of ``stepped``
         self._per_step = 0  # samples
@@ -180,8 +188,10 @@ class LeasedData(DataAssignment):
     ) -> dict[str, Any]:
         if self._demand is not None:
             interval = max(1, round(self._demand.update(fragment, steps, outer.turn, interval)))
+        per_interval = self._per_step * interval
+        term = self._bound_term(outer, fragment, per_interval) if self.has_bounded_leases else self._longest
         # Ask for the samples of one term of the leases, so that the reserve lasts through an outage of that length.
-        samples = self._per_step * interval * self._intervals
+        samples = per_interval * term / self._fragments
         wanted = {source: share * samples for source, share in self._walk.shares().items()}
         request = self._holder.request(outer, self._spans(), wanted)
         fields = super().header(outer)
@@ -189,11 +199,30 @@ class LeasedData(DataAssignment):
         skipped = {name: min(end, fields["positions"][name]) for name, end in fields["skipped"].items()}
         return fields | {"skipped": skipped, "guest": not self.is_secure(outer), "lease": request}
 
+    def _bound_term(self, outer: OuterState, fragment: int, per_interval: int) -> int:
+        """Choose the term of the next request, for an island that reads ``per_interval`` samples in a sync interval."""
+        holder = self._holder
+        pools = holder.pools(outer)
+        per_slot = holder.islands * per_interval / self._fragments
+        expected = {source: share * per_slot for source, share in self._walk.shares().items()}
+        self._term.observe(outer, fragment, pools)
+        term = self._term.choose(outer, pools, holder.masks, expected)
+        # The site that follows may be far faster. Where slots wait for all members, the longest term is short enough.
+        if term < self._longest and self._demand is not None and self._drain.reason:
+            term = self._term.shortest
+        holder.set_term(term, {source: self._term.pace[source] * self._term.shortest for source in pools})
+        return term
+
     # ---- checkpoints -----------------------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
         spans = list(self._spans().items())  # a list keeps the order of reading
-        leases = {"spans": spans, "per_step": self._per_step, **self._holder.state()}
+        leases = {
+            "spans": spans,
+            "per_step": self._per_step,
+            "pace": self._term.state(),
+            **self._holder.state(),
+        }
         return super().state() | {"leases": leases}
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -204,6 +233,8 @@ class LeasedData(DataAssignment):
         leases = state["leases"]
         self._skipped = {str(name): int(end) for name, end in state["skipped"].items()}
         self._holder.restore(leases)
+        if "pace" in leases:  # since 0.8.0
+            self._term.restore(leases["pace"])
         self._per_step = int(leases["per_step"])
         spans = {name: (int(position), int(stop)) for name, (position, stop) in leases["spans"]}
         self._assign_spans(spans)

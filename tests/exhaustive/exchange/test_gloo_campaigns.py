@@ -5,8 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from tests.helpers.liveness.campaign import campaign
+from tests.helpers.leasing_sites import early_repeats
+from tests.helpers.liveness.campaign import Campaign, campaign
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS
+from tests.helpers.liveness.search import Marking
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.gloo import connection, membership_file
 from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
@@ -49,6 +51,21 @@ def test_the_search_finds_the_fault_that_each_rule_prevents(
             if finding in str(error):
                 return
     pytest.fail(f"no seed {finding}")
+
+
+class OneEpoch(Campaign):
+    samples = 256
+
+    def new_learner(self, island):
+        return Marking(island, self.config.fragments, self.samples)
+
+
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=10, sweep=100))
+def test_queued_sites_hold_little_text_back_at_the_end_of_an_epoch(tmp_path, seed):
+    with campaign(tmp_path, seed, islands=2, tokens=245, kind=OneEpoch) as run:
+        run.search(faults=())
+        merged = run.finished_sites()[0].learner.model[0].detach().numpy() > 1e-3
+        assert early_repeats(merged, run.samples) <= 2 * run.config.sync_every
 
 
 @pytest.fixture

@@ -5,11 +5,14 @@ import operator
 import pytest
 
 from harness.deployment import STEP_S, VirtualDeployment
+from tests.helpers.liveness.operated_hub import operated
 from tests.helpers.liveness.search import searching
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.hub_client import spool
 from torchtitan_diloco.hub.watches import Watches
+from torchtitan_diloco.observe.summary import stored
 from torchtitan_diloco.observe.summary.watch import judge
+from torchtitan_diloco.semi_sync.lease_term import LeaseTerm
 
 FAULTS, FAULTS_S = 5, 60 * STEP_S
 INTERVALS, ROUND_TRIPS = 10, 20
@@ -22,6 +25,7 @@ REGRESSIONS = (
     178,  # "diloco" resumes with progress in some fragments, after the run has advanced in others
     1494,  # a result arrives after the island has given a new hub the state before it
 )
+OPERATED_REGRESSIONS = ()
 
 
 def recovery_s(search):
@@ -78,3 +82,36 @@ def test_the_search_finds_a_join_that_every_step_replaces(tmp_path, monkeypatch)
     with pytest.raises(AssertionError, match="are not merged"):  # noqa: PT012 - any seed may find it
         for seed in range(0, 40, 2):
             run_seed(tmp_path / str(seed), seed)
+
+
+def run_operated(folder, seed, actions=None):
+    with operated(folder, seed, actions) as search:
+        search.search()
+
+
+@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=300, pinned=OPERATED_REGRESSIONS))
+def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp_path, seed):
+    run_operated(tmp_path, seed)
+
+
+def keep_the_longest_term(monkeypatch):
+    monkeypatch.setattr(LeaseTerm, "choose", lambda term, *_: term._longest)
+
+
+def forget_lost_logs(monkeypatch):
+    monkeypatch.setattr(stored, "earlier_logs", lambda logs, origin: [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "disable, actions, finding",
+    [
+        (keep_the_longest_term, [], "repeated while others are unread"),
+        (forget_lost_logs, ["purge"], "have fallen"),
+    ],
+)
+def test_the_search_finds_the_fault_that_each_rule_prevents(tmp_path, monkeypatch, disable, actions, finding):
+    disable(monkeypatch)
+    with pytest.raises(AssertionError, match=finding):  # noqa: PT012 - any seed may find it
+        for seed in range(20):
+            run_operated(tmp_path / str(seed), seed, actions)

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from harness.sites import virtual_network
-from tests.helpers.leasing_sites import ELASTIC, LeasingFleet, Marking, chain, source
+from tests.helpers.leasing_sites import ELASTIC, LeasingFleet, Marking, chain, early_repeats, source
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.data.auditing.leased import committed_positions
 from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
@@ -17,6 +17,7 @@ from torchtitan_diloco.island.fault_injection import poison
 from torchtitan_diloco.outer.description import leases_of
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
+from torchtitan_diloco.semi_sync.leased_data import LeasedData
 
 REGRESSIONS = (20,)  # a state download is followed by a result within one step
 SEEDS = single_seeds(ci=0, slow=10, sweep=60, pinned=REGRESSIONS)
@@ -107,6 +108,68 @@ def test_unequal_islands_finish_an_epoch_together(fleet_of, shape):
     )
     fleet.run()
     assert all_merged_once(fleet)[0].consumed == 700
+
+
+def budgeted_fleet(fleet_of, shape, batch_sizes, epochs, samples=400):
+    """The longest term of ``decoupled`` has its default length, which is more than an epoch."""
+    fleet = fleet_of(2, 1000, sync_every=4, **shape | {"options": {}})
+    for island, batch_size in enumerate(batch_sizes):
+        fleet.add(island, 1, [source(samples=samples)], batch_size).tokens = int(epochs * samples)
+    return fleet
+
+
+def repeated_early(fleet):
+    return early_repeats(fleet.merged.any(axis=0)[0], fleet.merged.shape[-1])
+
+
+@pytest.mark.parametrize("ending", ["walltime", "kill"])
+@pytest.mark.parametrize("first_s", [10, 30])
+@shapes("decoupled", "rebase", "blocking")
+def test_a_late_site_reads_what_an_absent_one_has_leased(fleet_of, shape, first_s, ending):
+    """Only a site that stops in good order can make room for one that is far faster."""
+    fleet = budgeted_fleet(fleet_of, shape, (2, 8) if ending == "walltime" else (4, 4), epochs=0.96)
+    first, late = fleet.sites
+    if ending == "kill":
+        fleet.clock.at(first_s - 0.5, first.kill)
+    fleet.run(partial(first.run_job, first_s))
+    assert fleet.run(late.run_job) == ["done"]
+    fleet.check()
+    assert repeated_early(fleet) <= 2 * fleet.config.sync_every * first.learner.batch_size
+
+
+def test_a_slow_site_gives_leases_back_when_a_fast_one_joins(fleet_of):
+    fleet = budgeted_fleet(fleet_of, SHAPES["decoupled"], (1, 16), epochs=0.97, samples=3000)
+    slow, fast = fleet.sites
+    fleet.run(slow.run_job, partial(chain, fast, lambda: 1000, lambda: 0, 150))
+    all_merged_once(fleet)
+    assert repeated_early(fleet) == 0
+
+
+def test_a_site_with_a_long_round_trip_loses_little_near_the_ends_of_epochs(fleet_of):
+    fleet = fleet_of(2, 300, sync_every=4, overlap=0, fragments=1)
+    fleet.add(0, 1, [source(samples=400)])
+    far = fleet.add(1, 1, [source(samples=400)], upload_s=20)
+    fleet.run()
+    fleet.check()
+    assert far.method.token_account.counts().merged > 0.8 * far.trained
+
+
+def test_the_leases_at_the_end_of_a_budget_leave_few_samples_for_a_branch_to_skip(fleet_of):
+    fleet = budgeted_fleet(fleet_of, SHAPES["decoupled"], (2, 2), epochs=0.1, samples=10_000)
+    fleet.run()
+    consumed = all_merged_once(fleet)[0].consumed
+    assert sum(run_positions(fleet.network.hub.run.state.describe()).values()) - consumed <= 64
+
+
+def test_an_island_with_the_longest_term_shares_a_run_with_a_bounded_one(fleet_of, monkeypatch):
+    """Releases before 0.8.0 always ask for the longest term."""
+    bound = LeasedData._bound_term
+    monkeypatch.setattr(
+        LeasedData, "_bound_term", lambda data, *given: bound(data, *given) if data._island else data._longest
+    )
+    fleet = budgeted_fleet(fleet_of, SHAPES["decoupled"], (2, 2), epochs=2)
+    fleet.run()
+    all_merged_once(fleet)
 
 
 def test_each_site_reads_all_of_its_own_source_and_only_its_present_shards(fleet_of):

@@ -103,10 +103,13 @@ class Campaign:
         """Return the run's folder at an island's site."""
         return self.folder
 
+    def new_learner(self, island):
+        return Marking(island, self.config.fragments)
+
     def add_site(self):
         number = len(self.sites)
         site = self.site_class(
-            self.network, self.config, 1000, IslandConfig(id=number), Marking(number, self.config.fragments),
+            self.network, self.config, 1000, IslandConfig(id=number), self.new_learner(number),
             self.folder_of(number), STEP_S, save_every=self.rng.choice([10, 40]), save_s=3.0, settings=ELASTIC,
             tokens=self.tokens, lighthouse=self.lighthouse,
         )  # fmt: skip

@@ -5,14 +5,13 @@ Every site has its own folder and chain, and the Lighthouse keeps its marks as t
 
 import json
 import math
-import shutil
 from dataclasses import dataclass, field
 from functools import partial
 from unittest import mock
 
+from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.campaign import JOB_S, LIMIT_S, QUEUE_S, GlooSite
 from tests.helpers.liveness.paced import PacedCampaign
-from tests.helpers.liveness.search import Marking
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.checkpoint.rollbacks import read_snapshot, write_request
 from torchtitan_diloco.data.auditing.run_audit import audit_run
@@ -24,7 +23,6 @@ from torchtitan_diloco.outer.lineage import have_diverged, turn_of
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, rolled_back
 from torchtitan_diloco.outer.state import OuterState, agreed_in
 
-BRANCH_STEP = 120
 REQUEUES = 50
 """The jobs without progress after which a Slurm chain gives up."""
 
@@ -74,9 +72,8 @@ def _model_of(site):
     return generation_of(site.saved_state), site.saved_state["fragments"]
 
 
-class OperatedCampaign(PacedCampaign):
+class OperatedCampaign(Operator, PacedCampaign):
     """Attributes:
-    beginning: The value of the last weight, which no sample changes, in the model that the operator asks for.
     finishers: The sites that have trained to the end since the run last began or was reopened.
     outdated: The sites whose folders the operator has forgotten to delete before a repetition.
     """
@@ -89,7 +86,6 @@ class OperatedCampaign(PacedCampaign):
         self.log.append(f"overtake = {overtake}")
         self.network.keeper = MarkKeeper(folder / "lighthouse")
         self.actions = actions
-        self.beginning, self.runs = 0, 0
         self.finishers, self.outdated, self.purged = [], [], []
         self.reopened_at, self.earlier_ends = None, []
         commit = OuterState.commit
@@ -172,20 +168,9 @@ class OperatedCampaign(PacedCampaign):
 
     # ---- what an operator does -------------------------------------------------------------------------------------
 
-    def _does(self, action):
-        return self.actions is None or action in self.actions
-
     def begin(self):
-        """Start a run from scratch, from pretrained weights at one site, or as a branch at one site."""
-        self.runs += 1
-        step = self.rng.choice([None, 0, BRANCH_STEP]) if self._does("warm start") else None
-        holder = self.rng.choice([site for site in self.sites if site not in self.outdated])
-        self.beginning = 0 if step is None else -self.runs
-        self.note(f"a run begins, with the weights of step {step} at island {holder.island.id}")
+        self.write_files([site for site in self.sites if site not in self.outdated])
         for site in self.sites:
-            site.weights_at = () if step is None else (holder.island.id,)
-            site.begun = step if site is holder else None
-            site.tokens = self.tokens
             if site not in self.outdated:
                 self._empty(site)
         self.finishers, self.reopened_at, self.earlier_ends, self.purged = [], None, [], []
@@ -195,11 +180,8 @@ class OperatedCampaign(PacedCampaign):
     def _empty(self, site):
         self.kill(site)
         self.clock.run(0.1)
-        shutil.rmtree(site.folder, ignore_errors=True)
-        site.learner = Marking(site.island.id, self.config.fragments)
-        for weight in site.learner.model:
-            weight.data[-1] = self.beginning if site.begun is not None else 0
-        site._saved, site.saves, site.done = None, [], False
+        self.delete_folder(site)
+        site.saves = []
         self.counted[site.island.id] = 0
 
     def purge(self):
@@ -219,13 +201,6 @@ class OperatedCampaign(PacedCampaign):
             self.note(f"the folder of island {site.island.id} is purged")
             self.purged.append(site)
             self._empty(site)
-
-    def raise_budget(self, sites=None):
-        sites = sites or self.sites
-        tokens = max(site.tokens for site in self.sites) + 100
-        self.note(f"the files of {[site.island.id for site in sites]} get a budget of {tokens}")
-        for site in sites:
-            site.tokens = tokens
 
     def lower_budget(self):
         if running := [site for site in self.sites if site.is_running and site.has_model]:
@@ -291,7 +266,7 @@ class OperatedCampaign(PacedCampaign):
         self._change_speeds()
         self.begin()
         self._finish(faults)
-        later = [name for name in ("repeat", "lengthen", "roll_back") if self._does(name)]
+        later = self.allowed("repeat", "lengthen", "roll_back")
         for name in self.rng.sample(later, min(2, len(later))):
             if self.rng.random() < 0.5:
                 self.restart_lighthouse()
@@ -307,8 +282,7 @@ class OperatedCampaign(PacedCampaign):
         self.run(LIMIT_S, lambda: self.finishers or any(at > began for at in self.merged_at.values()))
         for count in faults:
             self.clock.spawn(partial(self._disturb, count))
-        during = ("purge", "purge", "raise_budget", "lower_budget", "restart_lighthouse")
-        during = [name for name in during if self._does(name)]
+        during = self.allowed("purge", "purge", "raise_budget", "lower_budget", "restart_lighthouse")
         for name in self.rng.choices(during, k=3) if during else ():
             self.run(self.rng.uniform(0, 400), self.finishers.__len__)
             if not self.finishers:
@@ -359,8 +333,7 @@ class OperatedCampaign(PacedCampaign):
         first = self.finishers[0]
         for site in self.finishers:
             assert _model_of(site) == _model_of(first), "there are two final models"
-            for weight in site.learner.model:
-                assert abs(weight[-1] - self.beginning) < 1e-3, "the final model has the wrong beginning"
+            self.require_beginning(site.learner.model)
         folders = [site.folder for site in self.sites if site not in self.outdated and site.folder.exists()]
         for audited in [folders, *([folder] for folder in folders)]:
             assert not (problems := audit_run(audited).problems), f"the audit of {audited} fails: {problems}"

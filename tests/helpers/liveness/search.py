@@ -34,15 +34,15 @@ MERGES = 3
 class Marking(LeasedFeed):
     """Each step adds 1 to the coordinate of its sample, in every fragment."""
 
-    def __init__(self, island, fragments):
-        super().__init__([source(samples=SAMPLES, shards=6)], 1, island)
+    def __init__(self, island, fragments, samples=SAMPLES):
+        super().__init__([source(samples=samples, shards=6)], 1, island)
         self.model = nn.ParameterList(torch.zeros(SAMPLES * EPOCHS) for _ in range(fragments))
         self.replica = Replica([self.model], [])
 
     def train(self, step):
         _, ids, epochs = self.next_batch()
         for weight in self.model:
-            weight.data[int(epochs[0]) * SAMPLES + int(ids[0])] += 1
+            weight.data[int(epochs[0]) * self.sources[0].samples + int(ids[0])] += 1
         return 1
 
 
@@ -94,6 +94,10 @@ class History:
 class Search:
     """One seed. ``log`` lists its settings and faults, for the message of a failure."""
 
+    site_class = LinkedSite
+    steps = STEPS
+    assignments = (ELASTIC, ELASTIC, ELASTIC, {})
+
     def __init__(self, deployment, stack, folder, rng: random.Random, method=None, islands=None):
         self.deployment, self.clock, self.folder, self.rng = deployment, deployment.clock, folder, rng
         self.history = History(stack, self.clock)
@@ -107,21 +111,33 @@ class Search:
         }
         self.config = config_of(islands, {"max_staleness": 32}, outer=outer, found="any", **shape)
         self.config.method = method or rng.choice(["decoupled", "decoupled", "diloco"])
-        settings = rng.choice([ELASTIC, ELASTIC, ELASTIC, {}])
-        self.log = [f"{self.config.method} {shape} {settings}"]
+        self.settings = rng.choice(self.assignments)
+        self.log = [f"{self.config.method} {shape} {self.settings}"]
         self.sites = []
-        for number in range(islands):
-            link = deployment.link(number)
-            step_s = deployment.step_s * rng.choice([1, 1, 1.7, 3] if number else [1])
-            site = LinkedSite(
-                deployment, self.config, STEPS, link.island_config(), Marking(number, shape["fragments"]), folder, step_s,
-                save_every=rng.choice([5, 20]), settings=settings, link=link,
-            )  # fmt: skip
-            self.sites.append(site)
-            self.log.append(f"island {number}: {step_s:g} s per step, {link}")
+        for _ in range(islands):
+            self.add_site()
         self.interval_s = shape["sync_every"] * max(site.step_s for site in self.sites)
         self.ended, self.stops, self.injected = False, Counter(), Counter()
         self.reasons = []  # the island and the reason of every job's end
+
+    def new_learner(self, island):
+        return Marking(island, self.config.fragments)
+
+    def folder_of(self, island):
+        """Return the run's folder at an island's site."""
+        return self.folder
+
+    def add_site(self):
+        number = len(self.sites)
+        link = self.deployment.link(number)
+        step_s = self.deployment.step_s * self.rng.choice([1, 1, 1.7, 3] if number else [1])
+        site = self.site_class(
+            self.deployment, self.config, self.steps, link.island_config(), self.new_learner(number),
+            self.folder_of(number), step_s, save_every=self.rng.choice([5, 20]), settings=self.settings, link=link,
+        )  # fmt: skip
+        self.sites.append(site)
+        self.log.append(f"island {number}: {step_s:g} s per step, {link}")
+        return site
 
     def start(self):
         for site in self.sites:

@@ -27,7 +27,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.observe.summary.model import UNVERSIONED
-from torchtitan_diloco.observe.tape import has_fused_rda
+from torchtitan_diloco.observe.tape import has_bounded_leases, has_fused_rda
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.amendments import LR_SCALE
 
@@ -288,6 +288,24 @@ def test_a_tape_of_release_0_3_with_rda_replays(package_of, corpus, tmp_path):
     with local_run(tmp_path, config, *settings, *replay, name="again") as new:
         assert new.end() == 0, new.output + new.errors
     assert new.common_digests() == old.common_digests() and not has_fused_rda(str(new.path))
+
+
+@pytest.mark.timeout(400)
+def test_a_tape_of_release_0_7_with_leases_beyond_the_budget_replays(package_of, corpus, tmp_path):
+    config = write_config(tmp_path, corpus)
+    settings = [
+        "--transport.kind=hub", "--semi_sync.method=decoupled", "--data.assignment=elastic", "--model.n_layers=1",
+        "--training.tokens=12000", "--debug.pace_step_seconds=0.4",  # both islands must join before the first slot
+    ]  # fmt: skip
+    with (
+        mock.patch.object(real_run, "REPO", package_of("0.7.0")),
+        local_run(tmp_path, config, *settings) as old,
+    ):
+        assert old.end() == 0, old.output + old.errors
+    replay = ("--job.name=again", f"--replay={old.path}")
+    with local_run(tmp_path, config, *settings, *replay, name="again") as new:
+        assert new.end() == 0, new.output + new.errors
+    assert new.common_digests() == old.common_digests() and not has_bounded_leases(str(new.path), 0)
 
 
 @pytest.mark.timeout(400)

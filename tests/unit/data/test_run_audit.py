@@ -144,3 +144,27 @@ def test_folders_of_two_runs_are_refused_and_copies_of_one_are_not(
         assert dispatch(["data", "audit", str(run), str(other)]) == 0
     (other / "run.json").unlink()
     assert dispatch(["data", "audit", str(run), str(other)]) == 0
+
+
+@pytest.mark.parametrize(
+    ("consumed", "early", "conclusion"),
+    [
+        ({"a/0": (0, 2), "a/1": (0, 1)}, None, "every sample was consumed at most once"),
+        ({"a/0": (0, 3), "a/1": (0, 2)}, None, "every sample was consumed at most once per epoch"),
+        ({"a/0": (0, 4), "a/1": (0, 1)}, (0, 2, 1), "text was repeated while other text is unread"),
+        ({"a/0": (0, 5), "a/1": (0, 3)}, (1, 1, 1), "text was repeated while other text is unread"),
+        ({"a/0-1@0#0.0": (0, 1), "a/0-1@5#0.1+0": (0, 2)}, (0, 2, 3), "text was repeated while"),
+    ],
+)
+def test_text_that_is_repeated_while_other_text_is_unread_is_reported(
+    run: Path, capsys: pytest.CaptureFixture[str], consumed: Any, early: Any, conclusion: str
+) -> None:
+    edit(run, 2, "consumed", "0", value=consumed)
+    (run / "island-0" / READING).unlink()
+    assert dispatch(["data", "audit", str(run), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)["early_repeats"]
+    assert [(each["epoch"], each["consumed"], each["unread"]) for each in found] == [early] * bool(early)
+    assert dispatch(["data", "audit", str(run)]) == 0
+    out = capsys.readouterr().out
+    assert conclusion in out.splitlines()[-1]
+    assert ("repeated early: source a" in out) == ("at most once" not in out) == bool(early)

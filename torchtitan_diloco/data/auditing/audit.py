@@ -4,10 +4,11 @@ A sample is *consumed* when its inner step belongs to a committed slot (with met
 must happen at most once per epoch. The shard's next owner rereads uncommitted samples; they are *lost* if the run ended first
 or a window's weights were not finite. Samples in shards that no island of the last slot holds are *deferred*. The rest of an
 epoch is *unread*. A history that a rollback has discarded is left out, and the samples that a rollback skips are lost.
+Samples of a later epoch are *early repeats* while an earlier epoch has unread ones.
 """
 
 import itertools
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -51,6 +52,16 @@ class EpochReport:
     ranges: list[Lost] = field(default_factory=list)
 
 
+@dataclass(frozen=True, slots=True)
+class EarlyRepeats:
+    """A source has had ``consumed`` samples of the epochs after ``epoch``, in which ``unread`` samples are left."""
+
+    source: str
+    epoch: int
+    consumed: int
+    unread: int
+
+
 @dataclass(slots=True)
 class Report:
     """Result of an audit.
@@ -75,8 +86,19 @@ class Report:
     def ok(self) -> bool:
         return not self.problems
 
+    @property
+    def early_repeats(self) -> list[EarlyRepeats]:
+        """They waste text, but are no inconsistency. A partial audit cannot tell which samples are unread."""
+        found = []
+        later: Counter[str] = Counter()
+        for row in () if self.partial else reversed(self.epochs):
+            if row.unread and later[row.source]:
+                found.append(EarlyRepeats(row.source, row.epoch, later[row.source], row.unread))
+            later[row.source] += row.consumed + row.repeated
+        return found[::-1]
+
     def to_json(self) -> dict[str, Any]:
-        return asdict(self) | {"ok": self.ok}
+        return asdict(self) | {"ok": self.ok, "early_repeats": list(map(asdict, self.early_repeats))}
 
 
 @dataclass(frozen=True, slots=True)

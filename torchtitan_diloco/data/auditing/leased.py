@@ -52,9 +52,8 @@ class TableAtHead:
         self._positions = head["positions"]
         pools = Leases.from_json(head["leases"]).pools if "leases" in head else {}
         self.consumed = {source: (pool.layout, pool.consumed()) for source, pool in pools.items()}
-        self._in_table: dict[
-            str, Region
-        ] = {}  # by source: what the leases that have not expired have consumed
+        # By source, the samples that the unexpired leases have consumed.
+        self._in_table: dict[str, Region] = {}
         for name, end in self._positions.items():
             if pool := pools.get(source := source_of(name)):
                 block = block_of(name, pool.layout, 0, end)

@@ -131,9 +131,25 @@ def describe(report: Report, tokens: Sequence[str] = ()) -> str:
             lines.append(f"lost: epoch {row.epoch}: {len(row.ranges) - SHOWN} more ranges (see --json)")
     lines += [f"note: {note}" for note in report.notes]
     lines += [f"broken: {problem}" for problem in report.problems]
+    lines += [
+        f"repeated early: source {early.source} has had {early.consumed} samples of later epochs, while "
+        f"{early.unread} of epoch {early.epoch} are unread"
+        for early in report.early_repeats
+    ]
+    return "\n".join([*lines, _conclusion(report)])
+
+
+def _conclusion(report: Report) -> str:
+    if not report.ok:
+        return "the audit failed"
+    if report.early_repeats:
+        return (
+            "the ledgers agree, but text was repeated while other text is unread "
+            "(docs/guides/data.md#early-repeats)"
+        )
     scope = "in these ledgers, " if report.partial else ""
-    lines.append(f"{scope}every sample was consumed at most once" if report.ok else "the audit failed")
-    return "\n".join(lines)
+    has_later_epochs = any(row.epoch and row.consumed for row in report.epochs)
+    return f"{scope}every sample was consumed at most once{' per epoch' if has_later_epochs else ''}"
 
 
 def _named(islands: Sequence[int]) -> str:

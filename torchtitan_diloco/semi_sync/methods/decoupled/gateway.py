@@ -132,6 +132,7 @@ class Gateway:
         is_fused = not self.options.replay or has_fused_rda(self.options.replay)
         self._guard_slots = not self.options.replay or has_guard_slots(self.options.replay, loop.setup.island)
         rules = {"fused_rda": is_fused, "guard_slots": self._guard_slots}
+        rules["bounded_leases"] = loop.data.has_bounded_leases
         self.tape.write("start", step, **{name: True for name, applies in rules.items() if applies})
         # The version for which each fragment's unsent progress would be on time.
         self._bases = [state.version for state in self.outer.states]

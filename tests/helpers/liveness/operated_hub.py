@@ -1,0 +1,268 @@
+"""The hub's liveness search with an operator: purges, repetitions, warm starts, other budgets, rollbacks and added sites.
+
+Every site has its own folder and chain of jobs. The budget is about one epoch, so that leases meet the epoch's end.
+"""
+
+from contextlib import contextmanager
+from functools import partial
+from unittest import mock
+
+import torch
+
+from tests.helpers.leasing_sites import ELASTIC, early_repeats
+from tests.helpers.liveness.actions import Operator
+from tests.helpers.liveness.reporting import ReportingDeployment, ReportingSite
+from tests.helpers.liveness.search import Marking, Search, searching
+from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.hub.core.run import HubRun
+from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
+
+SAMPLES = 320
+JOB_S, QUEUE_S, LIMIT_S = 120.0, 60.0, 20_000.0
+LOOK_S = 20.0
+OVERLAP_INTERVALS, OVERLAP_ROUND_TRIPS = 6, 3
+"""Epochs may overlap by the samples that all sites read in these sync intervals plus those round trips."""
+DURING = ("purge", "purge", "raise_budget", "lower_budget", "restart_hub", "add", "disturb", "disturb")
+AFTER = ("repeat", "lengthen", "roll_back")
+
+
+class OperatedSearch(Operator, Search):
+    """Attributes:
+    chains: A token for the chain of each site that has one, by island.
+    finals: The anchors of every state with which the hub has ended the run, by lineage.
+    shown: The totals of the last look at the hub's status, unless a rollback or a new run has followed.
+    cut_off_s: The time for which faults have kept a site from the hub. It then reads on in its own shards.
+    """
+
+    site_class = ReportingSite
+    steps = 1000
+    assignments = (ELASTIC,)
+
+    def __init__(self, deployment, stack, *arguments):
+        super().__init__(deployment, stack, *arguments)
+        self.tokens = int(SAMPLES * self.rng.uniform(0.85, 1.15))
+        self.log.append(f"a budget of {self.tokens} tokens")
+        self.chains, self.finals, self.shown = {}, {}, {}
+        self.cut_off_s = 0.0
+        self.is_purged = False
+        self.most_early = 0.0
+        finalize = HubRun._finalize
+
+        def observe(run, *arguments):
+            record = finalize(run, *arguments)
+            if run.is_done:
+                self.finals[run.state.lineage] = [held.anchor.clone() for held in run.state.states]
+            return record
+
+        stack.enter_context(mock.patch.object(HubRun, "_finalize", observe))
+
+    def start(self):
+        """``begin`` submits the sites."""
+
+    def new_learner(self, island):
+        return Marking(island, self.config.fragments, SAMPLES)
+
+    def folder_of(self, island):
+        return self.folder / f"site-{island}"
+
+    @property
+    def state(self):
+        """The hub's, or None."""
+        return self.deployment.hub and self.deployment.hub.run.state
+
+    # ---- chains ----------------------------------------------------------------------------------------------------
+
+    def submit(self, *sites):
+        for site in sites:
+            if site.island.id not in self.chains:
+                self.chains[site.island.id] = chain = object()
+                self.clock.spawn(partial(self._chain, site, chain))
+
+    def _chain(self, site, chain):
+        """An error of a job, which would end the chain, fails the search."""
+        number = site.island.id
+        while True:
+            self.clock.sleep(self.rng.expovariate(1 / QUEUE_S))
+            self.clock.wait_for(lambda: self.clock.now >= site.queued_until)
+            if self.ended or self.chains.get(number) is not chain:
+                return
+            self.note(f"island {number} starts")
+            site.running, site.done = True, False
+            reason = self.deployment.run_job(
+                site, JOB_S * self.rng.choice([0.5, 1, 3]) + 4 * site.link.round_trip_s
+            )
+            site.running = False
+            self.note(f"island {number} ends with step {site.checkpoint_step} saved: {reason}")
+            if reason == "done" and self.chains.get(number) is chain:
+                self._require_a_final_model(site)
+                del self.chains[number]
+
+    def _stop(self, *sites):
+        for site in sites:
+            self.deployment.kill(site)
+        self.clock.run(0.1)
+
+    # ---- what an operator does -------------------------------------------------------------------------------------
+
+    def begin(self):
+        self.write_files(self.sites[: self.config.num_islands])
+        for site in self.sites:
+            self.delete_folder(site)
+        self.finals, self.shown = {}, {}
+        self.is_purged = False
+        self.submit(*self.sites)
+
+    def purge(self):
+        site = self.rng.choice(self.sites)
+        self.note(f"the folder of island {site.island.id} is purged")
+        self._stop(site)
+        self.delete_folder(site)
+        self.is_purged = True
+
+    def lower_budget(self):
+        tokens = self.tokens * 7 // 8
+        self.note(f"the budget is amended to {tokens}")
+        self.deployment.amend({"training.tokens": tokens})
+
+    def restart_hub(self):
+        self.note("the hub is restarted")
+        self.deployment.restart_hub()()
+
+    def add(self):
+        site = self.add_site()
+        site.weights_at = self.sites[0].weights_at
+        site.tokens = self.sites[0].tokens
+        self.note(f"island {site.island.id} is added")
+        self.submit(site)
+
+    def disturb(self):
+        """Inject a fault of the machines. With a purge, the loss of the hub's state could lose the only model."""
+        site = self.rng.choice(self.sites)
+        faults = self.faults(site)
+        name = self.rng.choice(sorted(faults.keys() - {"lost hub state", "rollback"}))
+        seconds = self.rng.choice([5, 20, 40])
+        self.note(f"{name} (island {site.island.id}) for {seconds} s")
+        if end := faults[name]():
+            self.clock.at(self.clock.now + seconds, end)
+        self.cut_off_s += seconds * (name not in ("walltime", "crash", "amendment"))
+
+    def repeat(self):
+        """Delete the sites' folders, and mostly the hub's too. The spools keep their files."""
+        self.chains.clear()
+        self._stop(*self.sites)
+        if self.rng.random() < 0.8:
+            self.deployment.lose_state()()
+            self.tokens //= 4
+            self.begin()
+            return
+        self.note("the run is repeated, but the hub keeps its folder")
+        for site in self.sites:
+            self.delete_folder(site)
+        self.is_purged = True
+        self.submit(*self.sites)
+
+    def lengthen(self):
+        sites = self.rng.choice([self.sites, [self.rng.choice(self.sites)]])
+        self.raise_budget(sites)
+        self.submit(*sites)
+
+    def raise_budget(self, sites=None):
+        super().raise_budget(sites, more=50)
+
+    def roll_back(self):
+        self.note("the run is rolled back")
+        generation = self.state.generation
+        self.deployment.roll_back()
+        self.clock.run(LIMIT_S, lambda: self.state.generation > generation)
+        self.shown = {}
+        self.submit(*self.rng.choice([self.sites, [self.rng.choice(self.sites)]]))
+
+    # ---- the search ------------------------------------------------------------------------------------------------
+
+    def search(self):
+        self.begin()
+        self.run(LIMIT_S, lambda: self.history.merges)
+        during = self.allowed(*DURING)
+        for name in self.rng.choices(during, k=4) if during else ():
+            self.run(self.rng.uniform(0, 160), self._has_ended)
+            if not self._has_ended():
+                getattr(self, name)()
+        self._finish()
+        if after := self.allowed(*AFTER):
+            if self.rng.random() < 0.5:
+                self.restart_hub()
+                self.clock.run(LIMIT_S, lambda: self.state)
+            getattr(self, self.rng.choice(after))()
+            self._finish()
+
+    def _has_ended(self):
+        return bool(self.finals)
+
+    def _finish(self):
+        """Wait until all chains have ended. If every job has missed a higher budget, submit the sites again."""
+        for _ in range(2):
+            self.run(LIMIT_S, lambda: not self.chains and self.state)
+            assert not self.chains, f"the chains of islands {sorted(self.chains)} never end"
+            budget = highest_budget(self.state.amendments)
+            self.submit(*(site for site in self.sites if site.tokens > budget))
+        assert not self.chains, "the run ignores a higher budget"
+        self.require_final_model()
+
+    def run(self, seconds, ready):
+        end = self.clock.now + seconds
+        while self.clock.now < end and not ready():
+            self.clock.run(min(LOOK_S, end - self.clock.now), ready)
+            if self.state:
+                self.require_no_early_repeats()
+                self.require_that_totals_never_fall()
+
+    # ---- requirements ----------------------------------------------------------------------------------------------
+
+    def require_no_early_repeats(self):
+        merged = self.history.counts(self.state).any(axis=0)
+        early = early_repeats(merged, SAMPLES)
+        slowest_s = max(site.link.round_trip_s for site in self.sites)
+        seconds = OVERLAP_ROUND_TRIPS * slowest_s + self.cut_off_s
+        most = sum(OVERLAP_INTERVALS * self.config.sync_every + seconds / site.step_s for site in self.sites)
+        self.most_early = max(self.most_early, early / most)
+        assert early <= most, f"{early} samples are repeated while others are unread, and {most:.0f} may be"
+
+    def require_that_totals_never_fall(self):
+        status = self.deployment.status()
+        rows = {"the run": status} | {f"island {row['id']}": row for row in status["islands"]}
+        shown = {
+            (who, key): row[key] or 0
+            for who, row in rows.items()
+            for key in ("tokens_trained", "tokens_merged")
+        }
+        for (who, key), before in self.shown.items() if self.is_purged else ():
+            now = shown.get((who, key), 0)
+            # The account of each island is rounded.
+            assert now >= before - len(self.sites), f"the {key} of {who} have fallen from {before} to {now}"
+        self.shown = shown
+
+    def _require_a_final_model(self, site):
+        number = site.island.id
+        anchors = self.finals.get(site.method.outer.lineage)
+        assert anchors, f"island {number} has finished before the run"
+        for weight, anchor in zip(site.method.setup.feed.model, anchors, strict=True):
+            assert torch.equal(weight.data, anchor), f"island {number} has finished with another model"
+
+    def require_final_model(self):
+        state = self.state
+        assert self.deployment.hub.run.is_done, "the chains have ended before the run"
+        counts = self.history.counts(state)
+        assert counts.max() == 1, "a sample was merged twice"
+        self.require_beginning(held.anchor for held in state.states)
+        budget = AgreedBudget.of(state.amendments).tokens
+        interval = len(self.sites) * self.config.sync_every
+        assert state.merged_tokens >= budget - interval, "the budget is not spent"
+        folders = [site.folder for site in self.sites if site.folder.exists()]
+        assert not (problems := audit_run(folders).problems), f"the audit fails: {problems}"
+
+
+@contextmanager
+def operated(folder, seed, actions=None, method=None):
+    with searching(ReportingDeployment, folder, seed, method, kind=OperatedSearch) as search:
+        search.actions = actions
+        yield search
