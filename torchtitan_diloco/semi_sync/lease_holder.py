@@ -13,7 +13,7 @@ from torchtitan_diloco.outer.state import OuterState
 
 NEWCOMER_LANES = 4
 """Least number of parts into which the shards are divided for islands without a lease."""
-SURPLUS = 2 * FULL
+SURPLUS = 4
 """Terms of samples beyond which an island gives leases back, once its term is shortened."""
 
 Positions = Mapping[str, int]
@@ -180,7 +180,8 @@ class LeaseHolder:
         spare = self._surplus(pool.leases) | {
             name for name, about in names.items() if about.claim is not None
         }
-        grants_first = sorted(names.items(), key=lambda n: (n[0] in spare, n[1].begin, n[0]))
+        epochs = {name: self._epoch(pool.layout, about, read.get(name, 0)) for name, about in names.items()}
+        grants_first = sorted(names.items(), key=lambda n: (n[0] in spare, epochs[n[0]], n[1].begin, n[0]))
         for name, about in grants_first:
             lease = pool.leases.get(name)
             position = max(read.get(name, 0), lease.done if lease else 0)
@@ -204,6 +205,12 @@ class LeaseHolder:
                 spans[str(claim)] = 0, _length(pool.layout, block)
         # The loader reads the spans in order, so it would never get past an endless one.
         return dict(sorted(spans.items(), key=lambda item: item[1][1] == END))
+
+    def _epoch(self, layout: Layout, lease: LeaseName, position: int) -> int:
+        """Return the epoch of a lease's next sample, so that one which has passed an epoch's end waits for the others."""
+        if self._term == self._longest:
+            return 0
+        return (layout.after(lease.mask, lease.begin, position + 1) - 1) // layout.samples
 
     def _claims(self, source: str, pool: Pool, free: Region) -> Iterator[Block]:
         """Yield free samples beyond those that the next slot's grants can take. The last block is endless."""

@@ -5,7 +5,6 @@ pass it and begin the next epoch. The term therefore shrinks with the time that 
 Only the requests change, so hubs and islands of earlier releases compute the same table from them.
 """
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -49,7 +48,7 @@ class LeaseTerm:
     def shortest(self) -> int:
         """The term that lasts until the island has learned of its next grant, which takes up to two headers."""
         cycle = max(self._cycles) if self._has_delays else self._fragments / 2
-        return min(self._longest, math.ceil(2 * cycle) + self._fragments + 1)
+        return min(self._longest, round(2 * cycle) + self._fragments + 1)
 
     def observe(self, outer: OuterState, fragment: int, pools: Mapping[str, Pool]) -> None:
         """Update the estimates when a fragment's header is written."""

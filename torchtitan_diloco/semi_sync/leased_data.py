@@ -17,6 +17,8 @@ BARRIER_TERM = 4
 """Sync intervals for which leases last if slots wait for all members. An island that misses one loses its progress anyway."""
 STALE_MARGIN = 2
 """With a hub that schedules the slots, the sync intervals by which leases outlast ``max_staleness``."""
+RESERVE_DELTAS = 2.5
+"""Leases hold at least the samples of this many deltas, because an island learns of a grant up to two deltas later."""
 DUPLICATE = "the samples of island {} were leased to another"
 
 
@@ -186,12 +188,16 @@ class LeasedData(DataAssignment):
     def header(
         self, outer: OuterState, fragment: int = 0, steps: int = 0, interval: int = 0
     ) -> dict[str, Any]:
+        nominal = interval
         if self._demand is not None:
             interval = max(1, round(self._demand.update(fragment, steps, outer.turn, interval)))
-        per_interval = self._per_step * interval
-        term = self._bound_term(outer, fragment, per_interval) if self.has_bounded_leases else self._longest
+        term = self._longest
+        if self.has_bounded_leases:
+            term = self._bound_term(outer, fragment, self._per_step * max(nominal, interval))
         # Ask for the samples of one term of the leases, so that the reserve lasts through an outage of that length.
-        samples = per_interval * term / self._fragments
+        samples = self._per_step * interval * term / self._fragments
+        if term < self._longest:  # a short term leaves no room for a low estimate
+            samples = max(samples, RESERVE_DELTAS * steps * self._per_step)
         wanted = {source: share * samples for source, share in self._walk.shares().items()}
         request = self._holder.request(outer, self._spans(), wanted)
         fields = super().header(outer)

@@ -14,11 +14,13 @@ from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.reporting import ReportingDeployment, ReportingSite
 from tests.helpers.liveness.search import Marking, Search, searching
 from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.exchange.hub_client.reporter import SPOOL_S
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 
-SAMPLES = 320
-JOB_S, QUEUE_S, LIMIT_S = 120.0, 60.0, 20_000.0
+CORPUS = {"decoupled": 40, "diloco": 14}
+"""The size of the corpus, in sync intervals of one site. The longest terms are 34 and 4."""
+JOB_S, QUEUE_S, LIMIT_S = 80.0, 40.0, 5000.0
 LOOK_S = 20.0
 OVERLAP_INTERVALS, OVERLAP_ROUND_TRIPS = 6, 3
 """Epochs may overlap by the samples that all sites read in these sync intervals plus those round trips."""
@@ -40,7 +42,7 @@ class OperatedSearch(Operator, Search):
 
     def __init__(self, deployment, stack, *arguments):
         super().__init__(deployment, stack, *arguments)
-        self.tokens = int(SAMPLES * self.rng.uniform(0.85, 1.15))
+        self.tokens = int(self.samples * self.rng.uniform(0.85, 1.15))
         self.log.append(f"a budget of {self.tokens} tokens")
         self.chains, self.finals, self.shown = {}, {}, {}
         self.cut_off_s = 0.0
@@ -59,8 +61,12 @@ class OperatedSearch(Operator, Search):
     def start(self):
         """``begin`` submits the sites."""
 
+    @property
+    def samples(self):
+        return CORPUS[self.config.method] * self.config.sync_every
+
     def new_learner(self, island):
-        return Marking(island, self.config.fragments, SAMPLES)
+        return Marking(island, self.config.fragments, self.samples)
 
     def folder_of(self, island):
         return self.folder / f"site-{island}"
@@ -152,7 +158,7 @@ class OperatedSearch(Operator, Search):
         self._stop(*self.sites)
         if self.rng.random() < 0.8:
             self.deployment.lose_state()()
-            self.tokens //= 4
+            self.tokens //= 3
             self.begin()
             return
         self.note("the run is repeated, but the hub keeps its folder")
@@ -167,7 +173,7 @@ class OperatedSearch(Operator, Search):
         self.submit(*sites)
 
     def raise_budget(self, sites=None):
-        super().raise_budget(sites, more=50)
+        super().raise_budget(sites, more=self.samples // 6)
 
     def roll_back(self):
         self.note("the run is rolled back")
@@ -184,7 +190,7 @@ class OperatedSearch(Operator, Search):
         self.run(LIMIT_S, lambda: self.history.merges)
         during = self.allowed(*DURING)
         for name in self.rng.choices(during, k=4) if during else ():
-            self.run(self.rng.uniform(0, 160), self._has_ended)
+            self.run(self.rng.uniform(0, self.tokens / 2), self._has_ended)
             if not self._has_ended():
                 getattr(self, name)()
         self._finish()
@@ -220,7 +226,7 @@ class OperatedSearch(Operator, Search):
 
     def require_no_early_repeats(self):
         merged = self.history.counts(self.state).any(axis=0)
-        early = early_repeats(merged, SAMPLES)
+        early = early_repeats(merged, self.samples)
         slowest_s = max(site.link.round_trip_s for site in self.sites)
         seconds = OVERLAP_ROUND_TRIPS * slowest_s + self.cut_off_s
         most = sum(OVERLAP_INTERVALS * self.config.sync_every + seconds / site.step_s for site in self.sites)
@@ -235,10 +241,12 @@ class OperatedSearch(Operator, Search):
             for who, row in rows.items()
             for key in ("tokens_trained", "tokens_merged")
         }
+        # The run's count is the hub's own, unless that is further ahead of the reports than their pending work.
+        unreported = sum((SPOOL_S + site.link.round_trip_s) / site.step_s for site in self.sites)
         for (who, key), before in self.shown.items() if self.is_purged else ():
             now = shown.get((who, key), 0)
-            # The account of each island is rounded.
-            assert now >= before - len(self.sites), f"the {key} of {who} have fallen from {before} to {now}"
+            slack = unreported if (who, key) == ("the run", "tokens_merged") else 1  # accounts are rounded
+            assert now >= before - slack, f"the {key} of {who} have fallen from {before} to {now}"
         self.shown = shown
 
     def _require_a_final_model(self, site):

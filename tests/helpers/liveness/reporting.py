@@ -7,16 +7,19 @@ from unittest import mock
 
 import msgspec
 
-from harness.deployment import VirtualDeployment
-from harness.links import Spool
+from harness.deployment import STEP_S, VirtualDeployment
+from harness.links import Https, Spool
 from harness.sites import LinkedSite
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client import reporter
 from torchtitan_diloco.hub import reports
+from torchtitan_diloco.net import spool_files
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.quorum import Member
 
 HTTP_S = 15.0  # three times the product's, to save time
+LINKS = (*4 * [(Https, 0.1)], *3 * [(Https, 1.0)], (Https, 6.0), (Spool, 0.0), (Spool, 12.0))
+"""Few are spools, which take most of a seed's time."""
 
 
 @dataclass
@@ -69,12 +72,16 @@ class ReportingDeployment(VirtualDeployment):
     def __init__(self, stack, folder, rng, **options):
         self.ways, self.spooled, self.reports = {}, {}, None
         self._hub_folder = folder / "hub"
-        super().__init__(stack, folder, rng, **options)
+        links = rng.choices(LINKS, k=8)
+        super().__init__(stack, folder, rng, links=links, slowdown=2, **options)
+        self.step_s = STEP_S
 
     def _patch(self, stack):
         super()._patch(stack)
         stack.enter_context(mock.patch.multiple(reporter, ReportSender=partial(Sender, self), HTTP_S=HTTP_S))
         stack.enter_context(mock.patch.object(reports, "time", self.clock))
+        # Each read allocates that much.
+        stack.enter_context(mock.patch.object(spool_files, "MANIFEST_LIMIT", 1 << 16))
 
     def link(self, island):
         self.ways[island] = super().link(island)
