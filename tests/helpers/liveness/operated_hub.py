@@ -32,7 +32,7 @@ class OperatedSearch(Operator, Search):
     """Attributes:
     chains: A token for the chain of each site that has one, by island.
     finals: The anchors of every state with which the hub has ended the run, by lineage.
-    shown: The totals of the last look at the hub's status, unless a rollback or a new run has followed.
+    shown: The totals of the last look at the hub's status.
     cut_off_s: The time for which faults have kept a site from the hub. It then reads on in its own shards.
     """
 
@@ -180,7 +180,7 @@ class OperatedSearch(Operator, Search):
         generation = self.state.generation
         self.deployment.roll_back()
         self.clock.run(LIMIT_S, lambda: self.state.generation > generation)
-        self.shown = {}
+        self.is_purged = False  # the totals fall again as each island follows
         self.submit(*self.rng.choice([self.sites, [self.rng.choice(self.sites)]]))
 
     # ---- the search ------------------------------------------------------------------------------------------------

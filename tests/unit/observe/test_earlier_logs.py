@@ -90,3 +90,11 @@ def test_the_hubs_folder_and_the_new_log_are_one_run(tmp_path, report_of):
     assert RunFolder(tmp_path / "run").read().islands[0].summary.account.merged == 40 * TOKENS
     job(EventLog(), 1).write(tmp_path / "site")
     assert dispatch(["status", str(tmp_path / "hub"), str(tmp_path / "site")]) == 0
+
+
+def test_a_lost_log_still_shows_that_the_deltas_of_a_queued_island_were_merged(report_of):
+    witness = report_of(EventLog().start().join().train(20, participants=[0, 1])).summary
+    alone = report_of(EventLog(t=EPOCH + JOB_S).start().join(20).train(10, participants=[0])).summary
+    seen = joined([witness, alone]).contributions
+    assert seen[1] == witness.contributions[1]
+    assert seen[0] == {0: (witness.contributions[0][0][1], alone.contributions[0][0][1])}

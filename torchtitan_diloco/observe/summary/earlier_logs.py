@@ -74,6 +74,7 @@ def _continued(past: Summary, now: Summary) -> Summary:
         timeline=_timeline(past, now, offset_s),
         faults=faults[-POINTS:],
         fault_count=past.fault_count + now.fault_count,
+        contributions=_contributions(past, now),
         landmarks=past.landmarks | {slot: t + offset_s for slot, t in now.landmarks.items()},
         rollbacks=past.rollbacks | now.rollbacks,
         rollback_times={key: t + offset_s for key, t in now.rollback_times.items()} | past.rollback_times,
@@ -88,6 +89,16 @@ def _continued(past: Summary, now: Summary) -> Summary:
         account=_account_after(carried, now.account) if now.account else carried,
         earlier_accounts=[_account_after(carried, each) for each in now.earlier_accounts],
     )
+
+
+def _contributions(past: Summary, now: Summary) -> dict[int, dict[int, tuple[int, int]]]:
+    """The lost log may be the only one that has seen the last deltas of a queued island merged."""
+    found = deepcopy(past.contributions)
+    for island, fragments in now.contributions.items():
+        for fragment, (before, last) in fragments.items():
+            earlier = found.setdefault(island, {}).get(fragment, ())
+            found[island][fragment] = max([before, *(slot for slot in earlier if slot < last)]), last
+    return found
 
 
 def _carried_account(past: Summary, now: Summary) -> TokenCounts | None:
