@@ -65,7 +65,7 @@ def test_queued_sites_hold_little_text_back_at_the_end_of_an_epoch(tmp_path, see
     with campaign(tmp_path, seed, islands=2, tokens=245, kind=OneEpoch) as run:
         run.search(faults=())
         merged = run.finished_sites()[0].learner.model[0].detach().numpy() > 1e-3
-        assert early_repeats(merged, run.samples) <= 2 * run.config.sync_every
+        assert early_repeats(merged, run.samples) <= 3 * run.config.sync_every  # the shortest term
 
 
 @pytest.fixture

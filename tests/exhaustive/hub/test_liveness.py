@@ -25,7 +25,6 @@ REGRESSIONS = (
     178,  # "diloco" resumes with progress in some fragments, after the run has advanced in others
     1494,  # a result arrives after the island has given a new hub the state before it
 )
-OPERATED_REGRESSIONS = ()
 
 
 def recovery_s(search):
@@ -89,7 +88,7 @@ def run_operated(folder, seed, actions=None):
         search.search()
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=300, pinned=OPERATED_REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=300))
 def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp_path, seed):
     run_operated(tmp_path, seed)
 

@@ -155,7 +155,7 @@ def test_a_site_with_a_long_round_trip_loses_little_near_the_ends_of_epochs(flee
 
 
 def test_the_leases_at_the_end_of_a_budget_leave_few_samples_for_a_branch_to_skip(fleet_of):
-    fleet = budgeted_fleet(fleet_of, SHAPES["decoupled"], (2, 2), epochs=0.1, samples=10_000)
+    fleet = budgeted_fleet(fleet_of, SHAPES["decoupled"], (2, 2), epochs=0.2, samples=3000)
     fleet.run()
     consumed = all_merged_once(fleet)[0].consumed
     assert sum(run_positions(fleet.network.hub.run.state.describe()).values()) - consumed <= 64

@@ -22,7 +22,7 @@ CORPUS = {"decoupled": 40, "diloco": 14}
 """The size of the corpus, in sync intervals of one site. The longest terms are 34 and 4."""
 JOB_S, QUEUE_S, LIMIT_S = 80.0, 40.0, 5000.0
 LOOK_S = 20.0
-OVERLAP_INTERVALS, OVERLAP_ROUND_TRIPS = 6, 3
+OVERLAP_INTERVALS, OVERLAP_ROUND_TRIPS = 4, 3
 """Epochs may overlap by the samples that all sites read in these sync intervals plus those round trips."""
 DURING = ("purge", "purge", "raise_budget", "lower_budget", "restart_hub", "add", "disturb", "disturb")
 AFTER = ("repeat", "lengthen", "roll_back")

@@ -295,7 +295,7 @@ def test_a_tape_of_release_0_7_with_leases_beyond_the_budget_replays(package_of,
     config = write_config(tmp_path, corpus)
     settings = [
         "--transport.kind=hub", "--semi_sync.method=decoupled", "--data.assignment=elastic", "--model.n_layers=1",
-        "--training.tokens=12000", "--debug.pace_step_seconds=0.4",  # both islands must join before the first slot
+        "--training.tokens=5000", "--debug.pace_step_seconds=0.4",  # both islands must join before the first slot
     ]  # fmt: skip
     with (
         mock.patch.object(real_run, "REPO", package_of("0.7.0")),
