@@ -25,6 +25,10 @@ REGRESSIONS = (
     178,  # "diloco" resumes with progress in some fragments, after the run has advanced in others
     1494,  # a result arrives after the island has given a new hub the state before it
 )
+OPERATED_REGRESSIONS = (
+    0,  # the purged log is the only one that has seen a queued island's deltas merged
+    5034,  # results follow a state download, and only the purged ledger has the slots before them
+)
 
 
 def recovery_s(search):
@@ -88,7 +92,7 @@ def run_operated(folder, seed, actions=None):
         search.search()
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=300))
+@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=300, pinned=OPERATED_REGRESSIONS))
 def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp_path, seed):
     run_operated(tmp_path, seed)
 

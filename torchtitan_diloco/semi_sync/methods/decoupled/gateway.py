@@ -150,6 +150,8 @@ class Gateway:
         self._has_peers = loop.setup.config.num_islands > 1  # as of the latest slot
         self._uplink = Uplink(loop.setup.trace, transport.address)
         self._forecast = MomentForecast(loop.setup.config.optimizer_state.periods)
+        if transport.replayed:  # they may follow a state download, which the ledger must show first
+            loop.data.moved_to(transport.replayed[0].before)
         for replayed in transport.replayed:  # possibly committed after every island had stopped
             self._write_ledger(replayed)
             if loop.setup.island in replayed.takers:
