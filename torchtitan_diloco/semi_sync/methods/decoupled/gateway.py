@@ -132,6 +132,7 @@ class Gateway:
         is_fused = not self.options.replay or has_fused_rda(self.options.replay)
         self._guard_slots = not self.options.replay or has_guard_slots(self.options.replay, loop.setup.island)
         rules = {"fused_rda": is_fused, "guard_slots": self._guard_slots}
+        rules["bounded_leases"] = loop.data.has_bounded_leases
         self.tape.write("start", step, **{name: True for name, applies in rules.items() if applies})
         # The version for which each fragment's unsent progress would be on time.
         self._bases = [state.version for state in self.outer.states]
@@ -149,6 +150,8 @@ class Gateway:
         self._has_peers = loop.setup.config.num_islands > 1  # as of the latest slot
         self._uplink = Uplink(loop.setup.trace, transport.address)
         self._forecast = MomentForecast(loop.setup.config.optimizer_state.periods)
+        if transport.replayed:  # they may follow a state download, which the ledger must show first
+            loop.data.moved_to(transport.replayed[0].before)
         for replayed in transport.replayed:  # possibly committed after every island had stopped
             self._write_ledger(replayed)
             if loop.setup.island in replayed.takers:
