@@ -25,7 +25,11 @@ install_package() {
     # A new environment gets the tested versions. One that has PyTorch keeps it, since it may be the build for your GPUs.
     local constraints=constraints.txt
     ! compgen -G '.venv/lib/*/site-packages/torch-*.dist-info' >/dev/null || constraints=/dev/null
-    .venv/bin/python -m pip install -c "$constraints" -e "$2"
+    # It keeps a supported TorchTitan too. Otherwise pip would take the newest, which needs the newest PyTorch.
+    local torchtitan
+    torchtitan="$(grep ^torchtitan== constraints.txt)"
+    ! compgen -G '.venv/lib/*/site-packages/torchtitan-0.[345].*.dist-info' >/dev/null || torchtitan=torchtitan
+    .venv/bin/python -m pip install -c "$constraints" -e "$2" "$torchtitan"
     write_stamp "$1"
 }
 

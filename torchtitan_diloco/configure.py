@@ -15,7 +15,7 @@ from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.planning.resources import checkpoint_size
 from torchtitan_diloco.titan import cpu
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.version import SERIES, V04
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     if config.semi_sync.traits.per_step:
         shared |= lockstep_agreement(config)
         if V04:  # the versions lay out their gradients differently
-            shared["the TorchTitan version (absent = 0.3)"] = "0.4"
+            shared["the TorchTitan version (absent = 0.3)"] = SERIES
     warns = not quiet and os.environ.get("RANK", "0") == "0"
     if note := graphs_off_note(config):
         if warns:

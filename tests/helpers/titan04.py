@@ -1,9 +1,10 @@
-"""Lets tests describe a tiny trainer in TorchTitan 0.3's terms where 0.4 is installed."""
+"""Lets tests describe a tiny trainer in TorchTitan 0.3's terms where 0.4 or 0.5 is installed."""
 
 from typing import Any
 
 from torchtitan.components.optim import AdamW, OptimizersContainer
 
+from torchtitan_diloco.titan.v04 import differences
 from torchtitan_diloco.titan.v04.model import set_context_length
 from torchtitan_diloco.titan.v04.optim import Optim
 
@@ -31,7 +32,7 @@ def renamed(settings: dict[str, Any]) -> dict[str, Any]:
     if new.get("parallelism.pipeline_parallel_degree", 1) == 1:
         rows = batch
     if spec := new.pop("model_spec", None):
-        new |= {"model": spec.model, "model_name": spec.name}
+        new = {"model": spec.model, "model_name": spec.name} | new  # first, since it holds the length in 0.5
     new["training.num_tokens_per_train_step"] = max(-1, new.pop("training.global_batch_size", -1) * length)
     return new | {
         "training.num_tokens_per_microbatch_per_dp_rank": rows * length,
@@ -41,4 +42,4 @@ def renamed(settings: dict[str, Any]) -> dict[str, Any]:
 
 def fit_model(config: Any) -> None:
     set_context_length(config.model, config.training.seq_len)
-    config.model.local_compile_regions = []
+    differences.assign(config.model, differences.COMPILED_REGIONS, [])

@@ -150,6 +150,8 @@ def test_torch_comes_from_the_chosen_index_or_not_at_all(
 ) -> None:
     for name in (each.name for each in requirements() if not each.marker or each.marker.evaluate()):
         publish(tmp_path / "default", name, "2.16.0" if name == "torch" else importlib.metadata.version(name))
+    for version in ("0.3.0", "0.5.0"):
+        publish(tmp_path / "default", "torchtitan", version)
     publish(tmp_path / index, "torch", torch)
     publish(tmp_path / "rocm7.2", "torch", "2.16.0+rocm7.2")
     pip = {
@@ -168,6 +170,7 @@ def test_torch_comes_from_the_chosen_index_or_not_at_all(
     assert [wheel.name.split("-")[1] for wheel in tmp_path.glob("wheels/torch-*")] == (
         [] if error else [torch]
     )
+    assert error or [wheel.name.split("-")[1] for wheel in tmp_path.glob("wheels/torchtitan-*")] == ["0.3.0"]
 
 
 def test_an_image_keeps_the_gpu_platform_of_its_base(tmp_path: Path) -> None:

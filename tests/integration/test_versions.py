@@ -1,4 +1,4 @@
-"""TorchTitan 0.3 and 0.4 resume each other's checkpoints and train one run together. Runs in the 0.4 environment."""
+"""TorchTitan 0.3 and a later version resume each other's checkpoints and train one run together. Runs on the later one."""
 
 import json
 import os
@@ -24,7 +24,8 @@ from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 OLD, NEW = os.environ.get("DILOCO_PYTHON_03", str(REPO / ".venv/bin/python")), sys.executable
 
 pytestmark = pytest.mark.skipif(
-    not (V04 and Path(OLD).exists()), reason="needs TorchTitan 0.4 here, and 0.3 in .venv or DILOCO_PYTHON_03"
+    not (V04 and Path(OLD).exists()),
+    reason="needs TorchTitan 0.4 or 0.5 here, and 0.3 in .venv or DILOCO_PYTHON_03",
 )
 
 SMALL = "model.dim=32 model.n_heads=4 model.n_kv_heads=2 model.head_dim=8 model.ffn_dim=48"
@@ -97,7 +98,7 @@ def train(python: str, runs: dict[Path, tuple[int, str]], call: str = "train") -
         ),
     ],
 )
-def test_a_run_moves_to_04_and_back_with_the_same_losses(
+def test_a_run_moves_to_the_later_version_and_back_with_the_same_losses(
     model: str, settings: str, layouts: list[tuple[int, str]], tolerance: float, tmp_path: Path
 ) -> None:
     run = held_out_run.write_run(
@@ -213,7 +214,7 @@ def test_both_versions_export_the_same_tensors(
     for form in cases:
         old, new = (tensors(tmp_path / name / form) for name in ("old", "new"))
         torch.testing.assert_close(new, old, rtol=0, atol=0)
-    # 0.3 and its older PyTorch start from what 0.4 exported.
+    # 0.3 and its older PyTorch start from what the later version exported.
     start = f"checkpoint.initial_load_path={tmp_path}/new/dcp job.name=warm training.steps=1"
     assert train(OLD, {run: (1, start)})[run][0] < untrained - 0.05  # on the same batch
 

@@ -26,4 +26,6 @@ def present_as_cuda(wrappers: Any) -> None:
         **vars(torch.sim), CUDAGraph=torch.sim.Graph, graph=capturing, graph_pool_handle=object
     )
     wrappers.torch = SimpleNamespace(**vars(torch) | {"cuda": cuda})
+    if hasattr(wrappers, "_unsupported_reason"):  # TorchTitan 0.5 compares the accelerator's own type
+        wrappers._unsupported_reason = lambda: None
     wrappers.utils = SimpleNamespace(device_type="cuda")

@@ -56,6 +56,7 @@ PATCHES = {
     "torchtitan_diloco.titan.v04.cpu": _masks_of_one_shape,
     "torchtitan.distributed.cudagraph": graphs.present_as_cuda,
     "torchtitan.distributed.cuda_graph": graphs.present_as_cuda,  # TorchTitan 0.4
+    "torchtitan.distributed.accelerator_graph": graphs.present_as_cuda,  # TorchTitan 0.5
     "torchft.process_group": _nccl_group,
 }
 

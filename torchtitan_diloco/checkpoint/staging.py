@@ -23,6 +23,8 @@ class KeptCopy(DefaultStager):
         super().__init__(StagingOptions(False, False, False, False))
         self._pinned = pinned
         self._copies: dict[tuple[str, ...], torch.Tensor] = {}
+        if pinned:  # TorchTitan 0.5 makes the stager's stream wait for the training stream
+            self._staging_stream = torch.accelerator.current_stream()
 
     @torch.no_grad()
     def stage(self, state_dict: dict[str, Any], **_: Any) -> dict[str, Any]:

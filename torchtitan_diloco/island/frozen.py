@@ -47,7 +47,7 @@ def freeze(
     for gate in filter(lambda name: ".w1" in name, frozen) if modules else ():
         if frozen.get(up := gate.replace(".w1", ".w3"), frozen[gate]) != frozen[gate]:
             raise UserError(
-                f"model.freeze: {gate} and {up} are one tensor in TorchTitan 0.4; freeze both or neither"
+                f"model.freeze: {gate} and {up} are one tensor since TorchTitan 0.4; freeze both or neither"
             )
     if modules and all(frozen.values()):
         raise UserError("model.freeze: leaves nothing to train; remove a module")

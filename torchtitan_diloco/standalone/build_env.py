@@ -6,7 +6,8 @@ TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see https://pytorch.or
 docs/guides/slurm.md#install-on-a-cluster).
 
 It installs the tested versions of PyTorch and TorchTitan. Without TORCH_INDEX_URL, `here` and `image` keep a newer PyTorch
-that is already installed. For `wheels`, a PACKAGE such as "torch==2.16.*" selects another version.
+that is already installed, and a supported TorchTitan beside it. For `wheels`, the PACKAGEs "torch==2.16.*" and
+"torchtitan==0.5.*" select other versions.
 """
 
 import base64
@@ -63,6 +64,7 @@ TORCH_BUILD = re.compile(r"/(cu[0-9]+|rocm[0-9.]+|xpu|cpu)/*$")
 GPU_PLATFORM = """from torch.version import cuda, hip
 print("ROCm" if hip else "CUDA " + cuda.split(".")[0] if cuda else "")"""
 TORCH_VERSION = "from importlib.metadata import version; print(version('torch'))"
+TORCHTITAN_VERSION = "from importlib.metadata import version; print(version('torchtitan'))"
 
 
 class UsageError(Exception):
@@ -91,13 +93,13 @@ class Source:
                 "is installed"
             )
 
-    def torch_requirement(self) -> str:
+    def torch_requirement(self, name: str = "torch") -> str:
         file = self.metadata / "METADATA" if self.metadata else self.root / "pyproject.toml"
-        pattern = r'^(?:Requires-Dist: | *")(torch[<>=][^"\n]*)'
+        pattern = rf'^(?:Requires-Dist: | *")({name}[<>=][^"\n]*)'
         return str(re.findall(pattern, file.read_text(encoding="utf-8"), re.MULTILINE)[0])
 
-    def tested_torch(self) -> str:
-        return str(re.findall(r"(?m)^torch==\S+", self.constraints.read_text(encoding="utf-8"))[0])
+    def tested_torch(self, name: str = "torch") -> str:
+        return str(re.findall(rf"(?m)^{name}==\S+", self.constraints.read_text(encoding="utf-8"))[0])
 
     def copy_to(self, folder: Path) -> List[str]:
         """Copy what a build needs, so that leftovers of one build do not end up in the next. Return the names."""
@@ -217,6 +219,8 @@ def wheels(name: str, *packages: str) -> None:
     platforms = [word for tag in tags for word in ("--platform", f"{tag}_{platform.machine()}")]
     chosen = next((each for each in packages if re.match(r"torch *[<>=~!]", each)), "")
     pinned = pin_torch(source, folder, platforms, chosen)
+    if not any(re.match(r"torchtitan *[<>=~!]", each) for each in packages):
+        pinned.append(source.tested_torch("torchtitan"))
     download = ["-m", "pip", "download", "--only-binary", ":all:", *platforms]
     call(python(), *download, "--dest", folder, "--find-links", folder, *pinned, PACKAGE, *packages)
     torch_wheels(folder)
@@ -316,11 +320,20 @@ def keeps_torch(source: Source, gpus: str) -> bool:
     return False
 
 
+def has_supported_torchtitan(source: Source) -> bool:
+    lowest, limit = sorted(series(source.torch_requirement("torchtitan")))
+    return any(lowest <= version < limit for version in series(output_of(TORCHTITAN_VERSION)))
+
+
 def here() -> None:
     require_python()
     source, before = Source(), gpu_platform()
     with tempfile.TemporaryDirectory() as download:
         pinned = [] if keeps_torch(source, before) else pin_torch(source, Path(download))
+        if pinned or not has_supported_torchtitan(
+            source
+        ):  # pip would take the newest, which needs the newest PyTorch
+            pinned.append(source.tested_torch("torchtitan"))
         package = source.repack(Path(download)) if source.metadata else source.root
         call(python(), "-m", "pip", "install", package, *pinned)
     if before and not torch_index() and before != gpu_platform():

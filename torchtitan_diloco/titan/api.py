@@ -16,7 +16,7 @@ if TYPE_CHECKING or not V04:
     from torchtitan.components import metrics
     from torchtitan.components.checkpointer import CheckpointManager
     from torchtitan.components.dataloader import BaseDataLoader
-    from torchtitan.components.metrics import MetricsProcessor
+    from torchtitan.components.metrics import LoggerContainer, MetricsProcessor
     from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
     from torchtitan.components.validate import Validator
     from torchtitan.distributed import ParallelDims
@@ -36,6 +36,7 @@ else:
 
     from torchtitan_diloco.titan.v04.batches import BaseDataLoader
     from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
+    from torchtitan_diloco.titan.v04.differences import Loggers as LoggerContainer
     from torchtitan_diloco.titan.v04.metrics import MetricsProcessor
     from torchtitan_diloco.titan.v04.model import ModelSpec
     from torchtitan_diloco.titan.v04.trainer import Trainer
@@ -52,6 +53,7 @@ __all__ = [
     "BaseDataLoader",
     "CheckpointManager",
     "LRSchedulersContainer",
+    "LoggerContainer",
     "MetricsProcessor",
     "ModelSpec",
     "Module",

@@ -39,7 +39,8 @@ class Curves(upstream.TensorBoardLogger):
                 self.first = None
             # A heal may return to a step that has been validated already.
             new = {name: value for name, value in metrics.items() if self._latest.get(name, -1) < step}
-            super().log(new, step)
+            for name, value in new.items():
+                self.writer.add_scalar(name if self.tag is None else f"{self.tag}/{name}", value, step)
             self._latest |= dict.fromkeys(new, step)
         except OSError as error:
             logger.warning("%s cannot be written (%s); the curves have a gap", self.folder, error.strerror)

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import asdict, fields, is_dataclass
+from dataclasses import asdict, is_dataclass
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ from torchtitan.models.common.moe import MoE
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
 from torchtitan_diloco.data.preparing.tokenizer import training_folder
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.shape import shape_of
+from torchtitan_diloco.titan.shape import fields_of, shape_of
 from torchtitan_diloco.titan.tokenizer import SETTING, Tokenizer
 
 _DETAILS = frozenset((
@@ -40,8 +40,9 @@ def architecture(spec: Any) -> dict[str, Any]:
     for config in _configs(spec.model):
         if isinstance(config, MoE.Config):
             values["expert_bias"][config.load_balance_coeff is not None] = None
-        for name in _DETAILS.intersection(field.name for field in fields(config)):
-            value = getattr(config, name)
+        own = fields_of(config)
+        for name in _DETAILS.intersection(own):
+            value = own[name]
             if is_dataclass(value):  # TorchTitan 0.4 has a class where 0.3 has its name
                 value = type(value).__qualname__.removesuffix(".Config").lower()
             if isinstance(value, int | float | str | None):
@@ -61,7 +62,7 @@ def _configs(node: Any) -> Iterator[Any]:
             yield from _configs(item)
     elif is_dataclass(node) and not isinstance(node, type):
         yield node
-        yield from _configs([getattr(node, field.name, None) for field in fields(node)])
+        yield from _configs(list(fields_of(node).values()))
 
 
 def tokenizer_identity(folder: str, tokenizer: Any, chat: bool) -> dict[str, Any]:

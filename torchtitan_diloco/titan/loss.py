@@ -13,11 +13,15 @@ from torchtitan.components.loss import IGNORE_INDEX, ChunkedLossWrapper, CrossEn
 from torchtitan.config.override import derive
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
-from torchtitan.models.deepseek_v3.mtp import MTPLoss
 
 from torchtitan_diloco.checkpoint.staging import local
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.version import V04
+
+if V04:
+    from torchtitan_diloco.titan.v04.differences import MTPLoss
+else:
+    from torchtitan.models.deepseek_v3.mtp import MTPLoss
 
 
 def z_loss(
@@ -47,19 +51,39 @@ class CrossEntropyWithZLoss(CrossEntropyLoss):
     def __init__(self, config: Config, *, compile_config: Any = None) -> None:
         super().__init__(config)
         self.weight = config.z_loss
-        self.fn = self._summed
         if not V04:
+            self.fn = self._summed
             self._maybe_compile(compile_config)
+
+    if V04:
+
+        def __call__(
+            self,
+            pred: torch.Tensor,
+            labels: torch.Tensor,
+            global_loss_token_counts: Any = None,
+            **inputs: Any,
+        ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+            loss, metrics = super().__call__(pred, labels, global_loss_token_counts, **inputs)
+            tokens = 1 if global_loss_token_counts is None else global_loss_token_counts
+            return self._penalized(loss, pred, labels, tokens), metrics
 
     def _summed(
         self, pred: torch.Tensor, labels: torch.Tensor, *, global_vocab_size: int | None
     ) -> torch.Tensor:
-        loss: torch.Tensor = cross_entropy_loss(pred, labels, global_vocab_size=global_vocab_size)
+        return self._penalized(
+            cross_entropy_loss(pred, labels, global_vocab_size=global_vocab_size), pred, labels
+        )
+
+    def _penalized(
+        self, loss: torch.Tensor, pred: torch.Tensor, labels: torch.Tensor, tokens: torch.Tensor | int = 1
+    ) -> torch.Tensor:
+        """Add the penalty's gradient to ``loss``, which is the summed cross-entropy divided by ``tokens``."""
         if not pred.requires_grad:
             return loss
         with spmd.no_typecheck():
             penalty = _gradient_only(
-                self.weight * z_loss(local(pred), local(labels), _vocabulary_group(pred))
+                self.weight * z_loss(local(pred), local(labels), _vocabulary_group(pred)) / tokens
             )
             if isinstance(loss, DTensor):
                 penalty = DTensor.from_local(penalty, loss.device_mesh, loss.placements)

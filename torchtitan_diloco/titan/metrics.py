@@ -18,7 +18,7 @@ from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.outer_metrics import OuterMetrics
 from torchtitan_diloco.observe.scores import Score, scores, source_fields
 from torchtitan_diloco.observe.wandb_run import WandbWriter
-from torchtitan_diloco.titan.api import DIMS, MetricsProcessor, metrics
+from torchtitan_diloco.titan.api import DIMS, LoggerContainer, MetricsProcessor, metrics
 from torchtitan_diloco.titan.curves import Curves
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.wandb_curves import WandbCurves
@@ -106,7 +106,7 @@ class IslandMetrics(MetricsProcessor):
         folder = os.path.join(arguments["dump_folder"], config.save_tb_folder)
         if config.save_for_all_ranks:
             folder = os.path.join(folder, f"rank_{rank}")
-        container = metrics.LoggerContainer()
+        container = LoggerContainer()
         container.add_logger(logger)
         self._curves = Curves(folder, arguments.get("tag"))
         container.add_logger(self._curves)
@@ -198,7 +198,7 @@ class IslandMetrics(MetricsProcessor):
 
     def _mfu(self, step_s: float) -> float:
         """Return TorchTitan's MFU as a fraction, or 0 where it is unknown: on CPUs and with quantization."""
-        if self.has_quantization or not step_s:
+        if self.has_quantization or not step_s or not self.gpu_peak_flops:
             return 0.0
         peak = self.gpu_peak_flops * self.parallel_dims.world_size
         return self.num_flops_per_token * self.tokens_per_step / step_s / peak

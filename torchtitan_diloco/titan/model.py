@@ -102,11 +102,6 @@ def _customize(
     spec: Any, model: ModelConfig, attn_backend: str, conversions: list[Any], parallelism: ParallelismConfig
 ) -> None:
     """Rebuild the layers in the configured shape, then convert them."""
-    if V04:
-        from torchtitan.config.transform import validate_converter_compatibility as validate_converters
-    else:
-        from torchtitan.models.utils import validate_converter_order as validate_converters  # type: ignore[no-redef]
-
     from torchtitan_diloco.titan.shape import reshape, shape_of
 
     reshape(
@@ -116,7 +111,14 @@ def _customize(
         parallelism.enable_sequence_parallel,
     )
     with refused_by_torchtitan("model.converters"):
-        validate_converters(conversions)
+        if V04:
+            from torchtitan_diloco.titan.v04.differences import convert
+
+            spec.model = convert(spec.model, conversions)
+            return
+        from torchtitan.models.utils import validate_converter_order
+
+        validate_converter_order(conversions)
         for conversion in conversions:
             spec.model = conversion.build().convert(spec.model)
 

@@ -13,6 +13,9 @@ from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.translate import trainer_config
 from torchtitan_diloco.titan.version import V04
 
+if V04:
+    from torchtitan_diloco.titan.v04.differences import attention_metadata
+
 
 class Scorer:
     """A run's model, unsharded on one device, in the precision of the forward pass there."""
@@ -66,6 +69,6 @@ class Scorer:
         if not V04:
             masks = self._model.get_attention_masks(positions=positions)
             return self._model(inputs, positions=positions, attention_masks=masks)
-        masks = self._model._get_attention_metadata(positions.flatten(), max_context_length=inputs.shape[1])
+        masks = attention_metadata(self._model, positions.flatten(), inputs.shape[1])
         logits = self._model(inputs.flatten(), positions=positions.flatten(), attention_metadata=masks)
         return logits.unflatten(0, inputs.shape)

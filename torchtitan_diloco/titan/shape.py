@@ -1,6 +1,6 @@
 """Convert between a `Shape` and TorchTitan's model config."""
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any
 
 from torchtitan.models import llama3, qwen3
@@ -13,6 +13,7 @@ from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.titan.version import V04
 
 if V04:
+    from torchtitan_diloco.titan.v04 import differences
     from torchtitan_diloco.titan.v04.model import scale_up_projections
 
 _LENGTH = "max_context_length" if V04 else "max_seq_len"
@@ -34,7 +35,7 @@ def shape_of(model: Any) -> Shape:
         max_seq_len=getattr(rope, _LENGTH) if rope else 0,
         experts=moe.num_experts if moe else 0,
     )
-    if type(model) not in _FAMILIES or not _is_standard(rope):
+    if type(model) not in _FAMILIES or not _is_standard(scaling := fields_of(rope)):
         return shape
     return replace(
         shape,
@@ -42,10 +43,16 @@ def shape_of(model: Any) -> Shape:
         n_kv_heads=attention.n_kv_heads or attention.n_heads,
         head_dim=rope.dim,
         ffn_dim=_expert_dim(moe.routed_experts) if moe else last.feed_forward.w2.in_features,
-        rope_scaling=rope.scaling_factor if rope.scaling == "llama" else 1.0,
+        rope_scaling=scaling["scaling_factor"] if scaling["scaling"] == "llama" else 1.0,
         norm_eps=model.norm.eps,
         top_k=moe.router.top_k if moe else 0,
     )
+
+
+def fields_of(config: Any) -> dict[str, Any]:
+    """Return the fields of one part of a model's config, under names that do not depend on TorchTitan's version."""
+    values = {field.name: getattr(config, field.name, None) for field in fields(config)}
+    return values | differences.details(config) if V04 else values
 
 
 def _first_attention(model: Any) -> Any:
@@ -56,19 +63,22 @@ def _expert_dim(experts: Any) -> int:
     return experts.w2.in_features if V04 else experts.inner_experts.hidden_dim
 
 
-def _is_standard(rope: Any) -> bool:
-    return rope.scaling != "yarn" and all(getattr(rope, key) == value for key, value in LLAMA3_ROPE.items())
+def _is_standard(rope: dict[str, Any]) -> bool:
+    return rope["scaling"] != "yarn" and all(rope[key] == value for key, value in LLAMA3_ROPE.items())
 
 
 def reshape(model: Any, shape: Shape, attn_backend: str, sequence_parallel: bool = True) -> None:
     """Give a dense Llama or Qwen config another shape, with its family's layer builder and initialization."""
     attention = _first_attention(model)
+    scaling = {
+        "scaling": "none" if shape.rope_scaling == 1 else "llama",
+        "scaling_factor": shape.rope_scaling,
+    }
     rope = replace(
         attention.rope,
         dim=shape.head_dim,
         theta=shape.rope_theta,
-        scaling="none" if shape.rope_scaling == 1 else "llama",
-        scaling_factor=shape.rope_scaling,
+        **(differences.rope_fields(**scaling) if V04 else scaling),
         **{_LENGTH: shape.max_seq_len},
     )
     package = llama3 if shape.name == "llama3" else qwen3

@@ -104,12 +104,15 @@ class Tokenizer(HuggingFaceTokenizer):
     def plain(self) -> HuggingFaceTokenizer:
         """Load the same files with TorchTitan's own class. Raises UserError."""
         try:
-            return HuggingFaceTokenizer(tokenizer_path=self.tokenizer_path)
+            plain = HuggingFaceTokenizer(tokenizer_path=self.tokenizer_path)
         except (jinja2.TemplateError, TypeError) as error:
             raise UserError(
                 f'{SETTING}: training.chat_encoding = "torchtitan" cannot use this chat template ({error}); restore the '
                 'earlier template, or start a run with "transformers"'
             ) from error
+        # TorchTitan 0.5 would give these to the template, and add no BOS before one. That changes the run's tokens.
+        plain.bos_token = plain.eos_token = None
+        return plain
 
 
 def _digest(value: Any) -> str:

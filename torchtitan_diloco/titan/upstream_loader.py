@@ -168,7 +168,7 @@ class PartitionState:
         """
         position = pickle.loads(state_dict[self._key])  # noqa: S301  (TorchTitan unpickles the same bytes)
         if ("grain" in position) != V04:
-            version, install = ("0.3", INSTALL_03) if V04 else ("0.4", INSTALL_04)
+            version, install = ("0.3", INSTALL_03) if V04 else ("0.4 or later", INSTALL_04)
             raise UserError(
                 f"training.dataset: only TorchTitan {version} can resume the checkpoint's data position; run `{install}`, "
                 'or set checkpoint.exclude_from_loading = ["dataloader"] to read the data from its beginning'

@@ -8,9 +8,10 @@ from torchtitan_diloco.errors import Finding, UserError
 
 INSTALL_03 = 'pip install "torchtitan==0.3.*"'
 INSTALL_04 = 'pip install "torchtitan==0.4.*" "torch==2.16.*"'
+INSTALL_05 = 'pip install "torchtitan==0.5.*" "torch==2.16.*"'
 CONSTRAINTS = Path(__file__).parents[1] / "assets" / "constraints.txt"
 
-MINIMUM_TORCH: dict[tuple[int, ...], tuple[int, ...]] = {(0, 3): (2, 14), (0, 4): (2, 15)}
+MINIMUM_TORCH: dict[tuple[int, ...], tuple[int, ...]] = {(0, 3): (2, 14), (0, 4): (2, 15), (0, 5): (2, 16)}
 """By supported TorchTitan series. TorchTitan itself declares no requirement."""
 
 
@@ -27,6 +28,9 @@ def _series(version: str) -> tuple[int, ...]:
 
 
 V04 = _series(installed("torchtitan")) >= (0, 4)
+"""Whether the adapter in `v04` is used, which serves TorchTitan 0.4 and 0.5."""
+V05 = _series(installed("torchtitan")) >= (0, 5)
+SERIES = "0.5" if V05 else "0.4" if V04 else "0.3"
 
 
 def pair_problem(torchtitan: str, torch: str) -> str:
@@ -35,7 +39,7 @@ def pair_problem(torchtitan: str, torch: str) -> str:
         return ""
     minimum = MINIMUM_TORCH.get(_series(torchtitan))
     if minimum is None:
-        return Finding(f"TorchTitan {torchtitan} is not supported", f"run `{INSTALL_03}` or `{INSTALL_04}`")
+        return Finding(f"TorchTitan {torchtitan} is not supported", f"run `{INSTALL_03}` or `{INSTALL_05}`")
     if _series(torch) >= minimum:
         return ""
     keep = f", or keep this torch with `{INSTALL_03}`" if _series(torch) >= MINIMUM_TORCH[0, 3] else ""
@@ -71,4 +75,4 @@ def require_supported_pair() -> None:
 
 def needs_03(setting: str, remedy: str) -> str:
     """Return the error message for a setting that only TorchTitan 0.3 supports."""
-    return Finding(f"{setting}: not supported with TorchTitan 0.4", f"{remedy}, or run `{INSTALL_03}`")
+    return Finding(f"{setting}: not supported with TorchTitan {SERIES}", f"{remedy}, or run `{INSTALL_03}`")

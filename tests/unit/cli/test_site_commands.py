@@ -140,7 +140,34 @@ def test_here_installs_the_tested_pair_unless_that_would_replace_a_needed_build(
     monkeypatch.setattr(build_env, "torch_index", lambda: "")
     monkeypatch.setattr(build_env, "call", lambda *words: calls.append(words))
     monkeypatch.setattr(
-        build_env, "output_of", {build_env.TORCH_VERSION: version, build_env.GPU_PLATFORM: gpus}.get
+        build_env,
+        "output_of",
+        {
+            build_env.TORCH_VERSION: version,
+            build_env.TORCHTITAN_VERSION: "",
+            build_env.GPU_PLATFORM: gpus,
+        }.get,
     )
     assert cli.dispatch(["build-env", "here"]) == (0 if constrained else 2)
     assert ["--constraint" in words for words in calls if "install" in words] == constrained
+
+
+@pytest.mark.parametrize(
+    "torch, torchtitan, is_kept",
+    [
+        ("2.16.0", "0.5.0", True),
+        ("2.14.1", "", False),
+        ("2.16.0", "0.2.2", False),
+        ("2.11.0", "0.5.0", False),
+    ],
+)
+def test_here_keeps_a_supported_torchtitan_or_installs_the_tested_one(
+    torch, torchtitan, is_kept, monkeypatch
+):
+    calls = []
+    installed = {build_env.TORCH_VERSION: torch, build_env.TORCHTITAN_VERSION: torchtitan}
+    monkeypatch.setattr(build_env, "torch_index", lambda: "")
+    monkeypatch.setattr(build_env, "call", lambda *words: calls.append(words))
+    monkeypatch.setattr(build_env, "output_of", lambda code: installed.get(code, ""))
+    assert cli.dispatch(["build-env", "here"]) == 0
+    assert ("torchtitan==0.3.*" not in calls[-1]) == is_kept

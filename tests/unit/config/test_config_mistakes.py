@@ -238,7 +238,7 @@ ONE_MISTAKE = {
     ),
     "model without text": (
         "[model]\nname = 'flux'",
-        'FILE:2: model.name: "flux" is not a text model; there are llama3, qwen3, deepseek_v3, gpt_oss',
+        'FILE:2: model.name: "flux" is not a supported text model; there are llama3, qwen3, deepseek_v3, gpt_oss',
     ),
     "rule between settings": (
         "[lighthouse]\nheartbeat_timeout_s = 0.5",

@@ -116,7 +116,7 @@ def test_a_pipeline_stage_may_have_no_parameter_of_a_group(tmp_path):
             [{"pattern": "norm"}, {"pattern": "ffn_norm"}],
             r"param_groups\[1\].pattern: .* matches no parameter",
         ),
-        ([{"pattern": "w1"}], "one tensor in TorchTitan 0.4; match both or neither"),
+        ([{"pattern": "w1"}], "one tensor since TorchTitan 0.4; match both or neither"),
         ([{"pattern": "("}], "must be a regular expression"),
         ([{"pattern": "norm", "lr_factor": 0}], "must be greater than 0"),
     ],

@@ -1,13 +1,15 @@
 """Wrong pairs of TorchTitan and PyTorch, and checkpoints of another PyTorch."""
 
 import pickle
+import tomllib
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from packaging.requirements import Requirement
 from torch.distributed.checkpoint.metadata import TensorProperties
 
-from harness.real_run import QUICKSTART
+from harness.real_run import QUICKSTART, REPO
 from tests.helpers import checkpointed_island
 from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError
@@ -16,14 +18,22 @@ from torchtitan_diloco.titan import version
 
 @pytest.mark.parametrize(
     "torchtitan, torch",
-    [("0.3.0", "2.14.1"), ("0.3.1", "2.16.0+rocm7.2"), ("0.4.0", "2.15.0a0+git1"), ("", "2.14.1")],
+    [
+        ("0.3.0", "2.14.1"),
+        ("0.3.1", "2.16.0+rocm7.2"),
+        ("0.4.0", "2.15.0a0+git1"),
+        ("0.5.0", "2.16.0"),
+        ("", "2.14.1"),
+    ],
 )
 def test_supported_pairs_pass(torchtitan: str, torch: str) -> None:
     assert version.pair_problem(torchtitan, torch) == ""
 
 
 @pytest.mark.parametrize("command", ["validate", "run"])
-@pytest.mark.parametrize("torchtitan, torch", [("0.4.0", "2.14.1"), ("0.3.0", "2.9.1"), ("0.5.0", "2.16.0")])
+@pytest.mark.parametrize(
+    "torchtitan, torch", [("0.4.0", "2.14.1"), ("0.3.0", "2.9.1"), ("0.5.0", "2.15.0"), ("0.6.0", "2.16.0")]
+)
 def test_a_wrong_pair_gets_one_line(
     command: str,
     torchtitan: str,
@@ -37,6 +47,15 @@ def test_a_wrong_pair_gets_one_line(
     assert cli.dispatch([command, str(QUICKSTART)]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert f"TorchTitan {torchtitan}" in line and "pip install" in line
+
+
+def test_the_package_admits_exactly_the_supported_versions() -> None:
+    """Installing it then keeps any of them, and the newest TorchTitan and PyTorch, which it takes by default, work."""
+    lines = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]["dependencies"]
+    wanted = {each.name: each.specifier for each in map(Requirement, lines)}
+    newest_torch = [each for each in (f"2.{minor}.0" for minor in range(40)) if each in wanted["torch"]][-1]
+    for torchtitan in (f"0.{minor}.0" for minor in range(20)):
+        assert (torchtitan in wanted["torchtitan"]) == (not version.pair_problem(torchtitan, newest_torch))
 
 
 def save_with_properties(folder: Path, *added: object) -> None:

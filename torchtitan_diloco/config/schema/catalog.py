@@ -88,11 +88,15 @@ def unknown_model(name: str, flavor: str) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for an unsupported model or unknown flavor."""
     models: dict[str, list[str]] = _table()["models"]
     if name in NEW_TEXT_MODELS and not V04:
-        yield "model.name", f'"{name}" needs TorchTitan 0.4; run `{INSTALL_04}`'
+        yield "model.name", f'"{name}" needs TorchTitan 0.4 or later; run `{INSTALL_04}`'
     elif name not in text_models():
         near = nearest_choice(name, text_models())
         listed = f"did you mean {near}? There are" if near else "there are"
-        what = f'"{name}" is not a text model' if name in models else f'TorchTitan has no model "{name}"'
+        what = (
+            f'"{name}" is not a supported text model'
+            if name in models
+            else f'TorchTitan has no model "{name}"'
+        )
         yield "model.name", f"{what}; {listed} {', '.join(text_models())}"
     elif flavor not in models[name]:
         suffix = next((s for s in ATTENTION_SUFFIXES if flavor.endswith(s)), "")

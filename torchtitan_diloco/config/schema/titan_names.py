@@ -3,12 +3,12 @@
 from pathlib import Path
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.version import V04, V05
 
 TABLE = Path(assets.__file__).parent / "torchtitan.json"
 """The catalog of models and config functions; see `catalog`."""
-ADDITIONS = TABLE.with_name("torchtitan_04.json")
-"""The flavors that 0.4 adds. Everything else means on 0.4 what it does on 0.3."""
+ADDITIONS = TABLE.with_name("torchtitan_05.json" if V05 else "torchtitan_04.json")
+"""The families and flavors that 0.4 or 0.5 adds. Everything else means there what it does on 0.3."""
 
 TEXT_MODELS = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
 """Modules of `torchtitan.models` that are trained here, and whose config functions can be a base."""

@@ -23,7 +23,7 @@ def group_findings(groups: Sequence[ParamGroup], names: Collection[str]) -> Iter
     for gate in (name for name in names if ".w1" in name):
         if numbers.get(up := gate.replace(".w1", ".w3"), numbers[gate]) != numbers[gate]:
             yield Finding(
-                f"{SETTING}: {gate} and {up} are one tensor in TorchTitan 0.4",
+                f"{SETTING}: {gate} and {up} are one tensor since TorchTitan 0.4",
                 "match both or neither",
                 severity="error",
             )

@@ -1,4 +1,4 @@
-"""Settings that TorchTitan 0.3 supports and 0.4 does not."""
+"""Settings that TorchTitan 0.3 supports and later versions do not."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.version import V04, needs_03, require_supported_pair
+from torchtitan_diloco.titan.version import V04, V05, needs_03, require_supported_pair
 
 _REMOVED_VALUES = {
     "activation_checkpoint.mode": ("memory_budget",),
@@ -73,6 +73,13 @@ def removed_settings(config: RunConfig) -> Iterator[str]:
     shape = flavor_shape(config.model.name, config.model.flavor)
     if shape and shape.experts and p.expert_parallel_degree < p.tensor_parallel_degree:
         yield needs_03("parallelism.expert_parallel_degree below tensor_parallel_degree", "raise it")
+    training = config.training
+    if V05 and training.enable_cpu_offload and p.tensor_parallel_degree * p.context_parallel_degree > 1:
+        yield needs_03("training.enable_cpu_offload with tensor or context parallelism", "set it to false")
+    if V05 and (training.dtype, training.mixed_precision_param) == ("bfloat16", "float32"):
+        yield needs_03(
+            'training.dtype = "bfloat16" with mixed_precision_param = "float32"', 'set it to "float32"'
+        )
 
 
 def unsupported_layouts(config: RunConfig) -> Iterator[str]:

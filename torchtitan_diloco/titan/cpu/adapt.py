@@ -28,6 +28,7 @@ _BFLOAT16_ONLY = ("gpt_oss", "muse_spark")
 """Models with casts to bfloat16, whose results torch refuses to combine with float32 on a CPU."""
 
 _NEEDS_ACCELERATOR = {
+    "memory snapshot": "profiling.enable_memory_snapshot records accelerator memory: set it to false on a CPU",
     "context parallelism": (
         "parallelism.context_parallel_degree: context parallelism needs an accelerator: set it to 1 on a CPU"
     ),
@@ -111,8 +112,6 @@ def _unavailable(config: Trainer.Config, user_set: Collection[str]) -> Iterator[
         yield (
             'checkpoint.async_mode = "async_with_pinned_mem" needs an accelerator: use "async" or "disabled" on a CPU'
         )
-    if config.profiler.enable_memory_snapshot:
-        yield "profiling.enable_memory_snapshot records accelerator memory: set it to false on a CPU"
     yield from (
         _NEEDS_ACCELERATOR[name] for name, used in kernels.accelerator_features(config).items() if used
     )

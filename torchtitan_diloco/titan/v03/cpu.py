@@ -26,6 +26,7 @@ def accelerator_features(config: Trainer.Config) -> dict[str, bool]:
     """Return which of the features that `cpu.adapt` refuses a trainer's config uses."""
     model = config.model_spec.model
     return {
+        "memory snapshot": config.profiler.enable_memory_snapshot,
         "context parallelism": config.parallelism.context_parallel_degree > 1,
         "symmetric memory": config.parallelism.enable_fsdp_symm_mem,
         "async TP": config.compile.enable_async_tensor_parallel,

@@ -1,1 +1,1 @@
-"""TorchTitan 0.4 behind the interface, models and stored formats of 0.3. Imported only where 0.4 is installed."""
+"""The adapter for TorchTitan 0.4 and 0.5. `differences` has all that tells them apart."""

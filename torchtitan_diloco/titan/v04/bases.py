@@ -21,6 +21,7 @@ from torchtitan_diloco.config.schema.fields import keys, sections
 from torchtitan_diloco.config.schema.run import ParallelismConfig
 from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.v04 import differences
 from torchtitan_diloco.titan.v04.model import (
     ModelSpec,
     configs_in,
@@ -92,9 +93,12 @@ def call_recipe(
             raise UserError(
                 f'parallelism.{key}: is built into the model of "{name}"; change it in that function'
             )
-    set_context_length(config.model, max(length, config.model.max_context_length))
+    recipe_length = config.model.max_context_length
+    set_context_length(config.model, max(length, recipe_length))
     values = {f.name: getattr(config, f.name) for f in fields(config)}
-    return SimpleNamespace(**values, model_spec=ModelSpec(family, flavor, config.model))
+    return SimpleNamespace(
+        **values, recipe_length=recipe_length, model_spec=ModelSpec(family, flavor, config.model)
+    )
 
 
 def _require_usable(name: str, config: Any) -> None:
@@ -105,9 +109,10 @@ def _require_usable(name: str, config: Any) -> None:
     groups = config.optim.optimizer.optimizers
     if not groups or not isinstance(groups[-1], optim.Adam.Config | optim.AdamW.Config):
         raise UserError(f'"{name}" must set optimizer, with Adam or AdamW as the last of its optimizers')
-    if config.optim.enable_cuda_graph:
+    differences.require_supported(config, f'"{name}"')
+    if getattr(config.optim, graph := f"enable_{differences.GRAPH}"):
         raise UserError(
-            f'"{name}" sets optim.enable_cuda_graph, but islands must be able to replace the learning rate; unset it'
+            f'"{name}" sets optim.{graph}, but islands must be able to replace the learning rate; unset it'
         )
     parts = {
         part: getattr(config, part) for part in ("optim", "checkpointer", "metrics", "validator", "profiler")
@@ -152,7 +157,8 @@ def values_of(base: Any) -> dict[str, Any]:
         for f in fields(sections()[section])
         if hasattr(target, f.name)
     }
-    p, length, group = base.parallelism, base.training.max_context_length, base.optim.optimizer.optimizers[-1]
+    found |= differences.moved_values(base)
+    p, length, group = base.parallelism, found["training.seq_len"], base.optim.optimizer.optimizers[-1]
     rows, rest = divmod(base.training.num_tokens_per_microbatch_per_dp_rank, length)
     if rest:
         raise UserError("its num_tokens_per_microbatch_per_dp_rank must be a multiple of max_context_length")
@@ -164,7 +170,6 @@ def values_of(base: Any) -> dict[str, Any]:
         "model.flavor": base.model_spec.flavor,
         "model.hf_assets_path": base.hf_assets_path,
         "training.dataset": "",
-        "training.seq_len": length,
         "training.local_batch_size": rows * (p.num_pp_microbatches if pipelined else 1),
         "training.global_batch_size": base.training.num_tokens_per_train_step // length,
         "training.max_norm": float(base.optim.max_norm),

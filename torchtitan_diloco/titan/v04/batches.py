@@ -7,9 +7,9 @@ import torch
 from torchtitan.components.data import loader
 from torchtitan.components.data.types import TokenizedTrainingMicrobatch, TrainingMicrobatch
 from torchtitan.components.loss import IGNORE_INDEX
-from torchtitan.models.deepseek_v3.mtp import get_mtp_token_counts
 
 from torchtitan_diloco.titan.even_batches import Batch
+from torchtitan_diloco.titan.v04.differences import get_mtp_token_counts
 
 
 class BaseDataLoader(loader.BaseDataLoader):
@@ -28,7 +28,9 @@ def in_sequences(arguments: dict[str, Any]) -> dict[str, Any]:
     """Convert a loader's arguments from tokens to sequences."""
     if "seq_len" in arguments:
         return arguments
-    others = dict(arguments)
+    others = {
+        name: value for name, value in arguments.items() if name not in ("vision_processor", "dp_ranks")
+    }
     length, tokens = others.pop("max_context_length"), others.pop("num_tokens_per_microbatch")
     return others | {"seq_len": length, "local_batch_size": tokens // length}
 

@@ -62,6 +62,10 @@ class CheckpointManager(checkpointer.CheckpointManager):
         states = {name: state for name, state in self.states.items() if name == MODEL or name in state_dict}
         super()._load_checkpoint(states, checkpoint_id, from_hf=from_hf, from_quantized=from_quantized)
 
+    def _create_last_step_id(self, step: int) -> str:
+        """Keep the final model among the checkpoints, where commands look for it. 0.5 would put it in ``exports``."""
+        return self._create_checkpoint_id(step)
+
     def _save_last_step(self, curr_step: int) -> None:
         with self._native_keys(self.last_save_in_hf):
             super()._save_last_step(curr_step)

@@ -16,6 +16,7 @@ from torchtitan.models.common.linear.async_linear import AsyncColumnParallelLine
 from torchtitan.quantization.utils import has_quantization
 
 from torchtitan_diloco.titan.cpu.sdpa import OutTransform, masked_attention
+from torchtitan_diloco.titan.v04 import differences
 from torchtitan_diloco.titan.v04.model import configs_in
 from torchtitan_diloco.titan.v04.optim import implementation_of
 
@@ -115,12 +116,8 @@ def substitute_kernels(config: Any) -> None:
     for _, inner, parent, name in list(
         config.model.traverse((FlexInnerAttention.Config, VarlenInnerAttention.Config))
     ):
-        window: Any = getattr(inner, "window_size", 0)
-        options = {
-            "window": window[0] + 1 if isinstance(window, tuple) else window,
-            "sharding_config": inner.sharding_config,
-        }
-        setattr(parent, name, attention.Config(**options))
+        window = differences.window_of(inner)
+        setattr(parent, name, attention.Config(window=window, sharding_config=inner.sharding_config))
     for module in configs_in(config.model, Module):
         if hasattr(module, "inplace_wgrad_accum"):
             module.inplace_wgrad_accum = False
@@ -132,6 +129,7 @@ def accelerator_features(config: Any) -> dict[str, bool]:
     """Return which of the features that `cpu.adapt` refuses a trainer's config uses."""
     groups = config.optim.optimizer.optimizers
     return {
+        "memory snapshot": differences.takes_memory_snapshots(config),
         "context parallelism": config.parallelism.context_parallel_degree > 1
         and bool(configs_in(config.model, MLAAttention)),
         "symmetric memory": config.parallelism.fsdp_symm_mem_scope is not None,
@@ -140,6 +138,7 @@ def accelerator_features(config: Any) -> dict[str, bool]:
         "DistMuon": any(group._owner.__name__ == "DistMuon" for group in groups),
         "quantization": has_quantization(config.model),
         "attention window": any(
-            inner.window_size[1] for inner in configs_in(config.model, VarlenInnerAttention)
+            getattr(inner, "window_size", (-1, 0))[1]
+            for inner in configs_in(config.model, VarlenInnerAttention)
         ),
     }

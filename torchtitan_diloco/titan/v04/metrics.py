@@ -4,14 +4,14 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan.observability import metrics
+from torchtitan_diloco.titan.v04.differences import Metrics
 
 
-class MetricsProcessor(metrics.MetricsProcessor):
+class MetricsProcessor(Metrics):
     """Starts a new window after each log, and stops training at a non-finite loss as 0.3 does (see `optim.Optim`)."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(metrics.MetricsProcessor.Config):
+    class Config(Metrics.Config):
         """TorchTitan's own fields."""
 
     step_last_log: int | None

@@ -17,7 +17,7 @@ from torchtitan.models.common.rope import RoPE
 
 from torchtitan_diloco.config.schema import run
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
-from torchtitan_diloco.titan.v04 import hash_routing
+from torchtitan_diloco.titan.v04 import differences, hash_routing
 
 
 @dataclass(slots=True)
@@ -54,9 +54,9 @@ def build_flavor(name: str, parallelism: run.ParallelismConfig, flavor: str, **o
         options.setdefault("attn_backend", "varlen" if name == "gpt_oss" else "flex")
     elif "attn_backend" in options:
         raise ValueError(f'"{name}" has one attention backend; remove the suffix of the flavor')
-    spec = ModelSpec(
-        name, flavor, build(flavor, parallelism=ParallelismConfig(**sharding_options(parallelism)), **options)
-    )
+    conversions = options.pop("converters", [])
+    model = build(flavor, parallelism=ParallelismConfig(**sharding_options(parallelism)), **options)
+    spec = ModelSpec(name, flavor, differences.convert(model, conversions))
     restore_flavor(spec)
     return spec
 
@@ -67,7 +67,7 @@ def configs_in(model: Any, kind: Any) -> list[Any]:
 
 
 def restore_flavor(spec: ModelSpec) -> None:
-    """Undo 0.4's changes to a family that 0.3 has too, and make hash routing the same on all islands."""
+    """Undo later changes to a family that 0.3 has too, and make hash routing the same on all islands."""
     hash_routing.seed_tables(spec.model)
     if spec.name not in TEXT_MODELS:
         return
@@ -78,9 +78,12 @@ def restore_flavor(spec: ModelSpec) -> None:
     if spec.name == "deepseek_v3":
         for norm in configs_in(spec, RMSNorm):
             norm.eps = 1e-5
-    if spec.name == "llama3":
-        for rope in configs_in(spec, RoPE):
-            rope.scaling_factor = 8.0
+    for rope in configs_in(spec, RoPE):
+        if spec.name == "llama3" and rope.scaling not in (None, "none"):
+            for name, value in differences.rope_fields("llama", 8.0).items():
+                setattr(rope, name, value)
+        if (spec.name, spec.flavor) == ("qwen3", "235B-A22B"):
+            rope.theta = 5e6
     if spec.name in ("llama3", "deepseek_v3"):
         scale_up_projections(spec.model)
 

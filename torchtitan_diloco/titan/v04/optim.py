@@ -38,8 +38,8 @@ class Adam(optim.Adam):
     class Config(optim.Adam.Config):
         foreach: bool | None = None
 
-    def __init__(self, config: Config, *, params: list[dict[str, Any]]) -> None:
-        super().__init__(config, params=[group | {"foreach": config.foreach} for group in params])
+    def __init__(self, config: Config, *, params: list[dict[str, Any]], **options: Any) -> None:
+        super().__init__(config, params=[group | {"foreach": config.foreach} for group in params], **options)
 
 
 class Muon(muon.Muon):

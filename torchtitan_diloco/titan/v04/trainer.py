@@ -2,34 +2,25 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from operator import attrgetter
 from typing import Any
 
 import torch
 from torchtitan import trainer
-from torchtitan.config import configs
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.tensors import modules_of_type
-from torchtitan_diloco.titan.v04 import hash_routing
+from torchtitan_diloco.titan.v04 import differences, hash_routing
 from torchtitan_diloco.titan.v04.batches import as_microbatch
 from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
+from torchtitan_diloco.titan.v04.differences import alias as _alias
 from torchtitan_diloco.titan.v04.model import ModelSpec
 from torchtitan_diloco.titan.v04.validator import Validator
 from torchtitan_diloco.titan.version import needs_03
 
 
-def _alias(path: str) -> Any:
-    """Return a writable property for the attribute at a dotted path."""
-    owner, _, name = path.rpartition(".")
-    return property(
-        attrgetter(path), lambda self, value: setattr(attrgetter(owner)(self) if owner else self, name, value)
-    )
-
-
 @dataclass(kw_only=True, slots=True)
-class TrainingConfig(configs.TrainingConfig):
+class TrainingConfig(differences.TrainingConfig):
     """Also answers to ``seq_len``."""
 
     seq_len = _alias("max_context_length")
@@ -42,7 +33,7 @@ class Engine(TrainingEngine):
     parallel_dims = _alias("parallelism_context")
 
     def forward_backward(self, **batch: Any) -> Any:
-        return ForwardBackwardResult(self.forward_backward_step(**batch), [])
+        return ForwardBackwardResult(self.forward_backward_step(**batch), *differences.NO_METRICS)
 
     def load_checkpoint(self) -> bool:
         loaded: bool = super().load_checkpoint()
@@ -66,6 +57,10 @@ class Trainer(trainer.Trainer):
         lr_scheduler = _alias("optim.lr_scheduler")
         optimizer = _alias("optim.optimizer")
 
+        def __post_init__(self) -> None:
+            self.training.root = self
+            trainer.Trainer.Config.__post_init__(self)  # super() does not work in a dataclass with slots
+
         @property
         def model_spec(self) -> ModelSpec:
             return ModelSpec(self.model_name, self.model_flavor, self.model)
@@ -84,7 +79,9 @@ class Trainer(trainer.Trainer):
     _in_progress: int | None = None
 
     def __init__(self, config: Config) -> None:
+        differences.require_supported(config, "the trainer's config")
         super().__init__(config)
+        self.metrics_processor.num_flops_per_token = differences.flops_per_token(self.engine)
         self.engine.forward_backward_step = lambda **batch: self.forward_backward_step(**batch)
         dropouts = modules_of_type(self.model_parts, torch.nn.Dropout)
         if config.activation_remat and any(dropout.p for dropout in dropouts):

@@ -1,5 +1,6 @@
 """Apply the settings that TorchTitan 0.4 expresses in the model's config."""
 
+from operator import attrgetter
 from typing import Any
 
 from torchtitan.config import transform
@@ -12,6 +13,7 @@ from torchtitan.models.common.moe import MoE, RoundRobinTokenChoiceTopKRouter, t
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
+from torchtitan_diloco.titan.v04 import differences
 from torchtitan_diloco.titan.v04.model import configs_in, set_context_length
 
 DISPATCHERS = {
@@ -24,6 +26,7 @@ _CONTEXT_PARALLEL = {
     attention.SlidingWindowFlexInnerAttention: cp_attention.AllGatherKVSlidingWindowFlexInnerAttention,
     attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,
     MLAAttention: cp_mla.AllGatherKVMLAFlexAttention,
+    **differences.WINDOWED_ATTENTION,
 }
 
 
@@ -31,10 +34,8 @@ def converters(config: RunConfig) -> list[Any]:
     """Configs of TorchTitan's model converters, in the order of model.converters."""
     experts = config.quantize.grouped_mm.mx
     made = {
-        "quantize.linear.mx": transform.MXFP8LinearConverter.Config(
-            fqns=list(config.quantize.linear.mx.fqns)
-        ),
-        "quantize.grouped_mm.mx": transform.MXFP8GroupedLinearConverter.Config(
+        "quantize.linear.mx": differences.DenseMXFP8(fqns=list(config.quantize.linear.mx.fqns)),
+        "quantize.grouped_mm.mx": differences.GroupedMXFP8(
             recipe_name=experts.recipe_name, pad_multiple=experts.pad_multiple
         ),
     }
@@ -49,11 +50,9 @@ def apply_settings(model: Any, config: RunConfig, microbatch_tokens: int) -> Non
             f"training.seq_len: exceeds the model's context length; set it to at most {model.max_context_length}"
         )
     set_context_length(model, config.training.seq_len)
-    model.local_compile_regions = [
-        region
-        for region in model.local_compile_regions
-        if ("loss" if region == "loss" else "model") in compiled
-    ]
+    regions = attrgetter(differences.COMPILED_REGIONS)(model)
+    regions = [region for region in regions if ("loss" if region == "loss" else "model") in compiled]
+    differences.assign(model, differences.COMPILED_REGIONS, regions)
     if config.debug.moe_force_load_balance:
         for moe in configs_in(model, MoE):
             moe.router = derive(moe.router, RoundRobinTokenChoiceTopKRouter.Config)

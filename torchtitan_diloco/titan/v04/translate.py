@@ -7,7 +7,6 @@ from torchtitan.components.optim import LRSchedulersContainer, OptimizersContain
 from torchtitan.config.configs import CommConfig, DebugConfig
 from torchtitan.config.parallelism import ParallelismConfig
 from torchtitan.distributed.activation_remat import ActivationRematConfig, FullActivationRematConfig
-from torchtitan.distributed.cuda_graph import cuda_graphs_supported
 from torchtitan.models.common.attention import VarlenInnerAttention
 from torchtitan.observability.profiler import Profiler
 from torchtitan.tools.garbage_collector import GarbageCollector
@@ -19,7 +18,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers, container_options
 from torchtitan_diloco.titan.sections import config_class, from_section, initial_load, keeps_groups
-from torchtitan_diloco.titan.v04 import optim
+from torchtitan_diloco.titan.v04 import differences, optim
 from torchtitan_diloco.titan.v04.bases import BALANCERS, remat_mode
 from torchtitan_diloco.titan.v04.chat import chat_loader
 from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
@@ -42,6 +41,7 @@ def fill_fields(
     def fill(name: str, component: type, section: Any, **other: Any) -> None:
         if name not in given:
             with refused_by_torchtitan(name):
+                other |= differences.moved_fields(name, c, own)
                 given[name] = from_section(
                     config_class(component), section, getattr(own, name, None), **other
                 )
@@ -62,10 +62,11 @@ def fill_fields(
         "training",
         TrainingConfig,
         t,
-        max_context_length=t.seq_len,
         num_tokens_per_microbatch_per_dp_rank=rows * t.seq_len,
         num_tokens_per_train_step=max(-1, t.global_batch_size * t.seq_len),
     )
+    for name, component in differences.added_components().items():
+        fill(name, component, None)
     fill("garbage_collector", GarbageCollector, t, debug=t.gc_debug)
     balancer = BALANCERS.get(p.context_parallel_load_balancer)
     scope = (own and own.parallelism.fsdp_symm_mem_scope) or "all"
@@ -106,7 +107,7 @@ def fill_fields(
     loader = _loader(c, v, start, keep=v.dataset in ("", run.ValidationConfig().dataset))
     fill("validator", classes["validator"] or Validator, c.validation, dataloader=loader)
     given["dataloader"].num_mtp_layers = len(getattr(spec.model, "mtp_layers", None) or ())
-    graphs = not t.disable_cuda_graphs and cuda_graphs_supported()
+    graphs = not t.disable_cuda_graphs and differences.graphs_supported()
     if graphs and configs_in(spec, VarlenInnerAttention) and not given["dataloader"].max_num_documents:
         raise UserError(
             needs_03("training.disable_cuda_graphs = false with varlen attention", "set it to true")

@@ -12,6 +12,7 @@ from torchtitan.components import validator
 from torchtitan_diloco.titan.even_batches import Batch
 from torchtitan_diloco.titan.partition import Reader
 from torchtitan_diloco.titan.v04.batches import as_batch, as_microbatch, in_sequences
+from torchtitan_diloco.titan.v04.differences import GRAPH
 from torchtitan_diloco.titan.v04.grain_loader import NoDocuments, build_loader
 
 
@@ -24,12 +25,10 @@ class Validator(validator.Validator):
 
     dl_config: Any
 
-    def __init__(
-        self, config: Config, *, dp_world_size: int, cuda_graph_enabled: bool = False, **arguments: Any
-    ) -> None:
+    def __init__(self, config: Config, *, dp_world_size: int, **arguments: Any) -> None:
         # TorchTitan refuses a finite pass on several ranks, which `even_batches` makes safe.
         # Validation is not captured, because a graph needs batches of one size and a source's last one may be smaller.
-        super().__init__(config, dp_world_size=1, cuda_graph_enabled=False, **arguments)
+        super().__init__(config, dp_world_size=1, **arguments | {f"{GRAPH}_enabled": False})
         self.dp_world_size = dp_world_size
         self.parallel_dims = dims = self.parallelism_context
         microbatches = self.parallelism.num_pp_microbatches if dims.pp_enabled else 1

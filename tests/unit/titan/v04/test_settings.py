@@ -1,4 +1,4 @@
-"""Each TorchTitan key takes effect on 0.4 or is refused, and each flavor keeps its shape."""
+"""Each TorchTitan key takes effect on 0.4 and 0.5 or is refused, and each flavor keeps its shape."""
 
 import json
 import re
@@ -56,6 +56,8 @@ START = {
     "parallelism.expert_parallel_degree": 2,
     "checkpoint.initial_load_path": "/weights",
     "compile.enable": True,
+    "profiling.enable_profiling": True,
+    "profiling.enable_memory_snapshot": True,
     "validation.enable": True,
 }
 OTHER = {"training.dataset": "c4", "validation.dataset": "c4", "compile.components": ["loss"]}
