@@ -13,9 +13,14 @@ torch="${TORCH:-2.16}" newest=0.5
 [ "$torch" != 2.15 ] || newest=0.4
 [ -x .venv/bin/uv ] || .venv/bin/python -m pip install -q uv
 [ -x .venv-latest/bin/python ] || .venv/bin/uv venv -q --python .venv/bin/python .venv-latest
-# The last three replace pins of TorchTitan 0.5.0 that could not be installed (docs/guides/upgrading.md#tested-versions).
-printf '%s\n' "torchtitan==$newest.*" "torch==$torch.*" \
-    'attn-gym[cudnn,linear]==0.0.17' 'torch_remat==0.2.2' 'torch_checkpointing==0.1.1' > .venv-latest/overrides.txt
+overrides=("torchtitan==$newest.*" "torch==$torch.*")
+if [ $newest = 0.5 ]; then
+    # Three pins of 0.5.0 could not be installed (docs/guides/upgrading.md#tested-versions). It runs without attn-gym,
+    # but not with an older one.
+    overrides+=('torch_remat==0.2.2' 'torch_checkpointing==0.1.1' 'attn-gym; sys_platform == "none"')
+    .venv/bin/uv pip uninstall -q --python .venv-latest attn-gym
+fi
+printf '%s\n' "${overrides[@]}" > .venv-latest/overrides.txt
 .venv/bin/uv pip install --python .venv-latest --override .venv-latest/overrides.txt -e ".[dev]" pip
 install_gc_hook .venv-latest
 

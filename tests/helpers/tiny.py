@@ -17,7 +17,6 @@ from torchtitan.components.loss import CrossEntropyLoss
 from torchtitan.components.tokenizer import BaseTokenizer
 from torchtitan.distributed.pipeline_parallel import pipeline_llm
 from torchtitan.models import llama3
-from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
 
 from harness.ports import free_port
 from torchtitan_diloco.config.schema.run import ModelConfig
@@ -31,6 +30,7 @@ if V04:
     from tests.helpers.titan04 import default_adamw
 else:
     from torchtitan.components.optimizer import default_adamw
+    from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
 
 
 class NoTokenizer(BaseTokenizer):

@@ -10,10 +10,11 @@ import json
 import pkgutil
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, fields
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 from torchtitan_diloco.config.schema.fields import get, keys, sections
 from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig
@@ -189,7 +190,6 @@ def without_hardware() -> Iterator[None]:
     path = "torchtitan_recipes.tests.models.{}" if V04 else "torchtitan.models.{}.config_registry"
     builder = "build_model_config" if V04 else "model_registry"
     modules = [importlib.import_module(path.format(model)) for model in TEXT_MODELS]
-    originals = [getattr(module, builder) for module in modules]
 
     def plain(registry: Callable[..., Any]) -> Callable[..., Any]:
         def build(flavor: str, **options: Any) -> Any:
@@ -200,13 +200,12 @@ def without_hardware() -> Iterator[None]:
 
         return build
 
-    for module, original in zip(modules, originals, strict=True):
-        setattr(module, builder, plain(original))
-    try:
+    with ExitStack() as patches:
+        for module in modules:
+            patches.enter_context(patch.object(module, builder, plain(getattr(module, builder))))
+        for kind in _v04().differences.QUANTIZING_TRANSFORMS if V04 else ():
+            patches.enter_context(patch.object(kind, "transform", lambda self, model: model))
         yield
-    finally:
-        for module, original in zip(modules, originals, strict=True):
-            setattr(module, builder, original)
 
 
 def make_table() -> dict[str, Any]:

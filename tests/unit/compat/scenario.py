@@ -50,15 +50,15 @@ def tiny_model() -> Iterator[None]:
     import_trainer()
     cpu.install()
     from torchtitan.models import llama3
-    from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
 
-    if hasattr(llama3, "MODEL_FLAVORS"):  # TorchTitan 0.4
+    if hasattr(llama3, "MODEL_FLAVORS"):  # TorchTitan 0.4 and 0.5
         from tests.helpers.tiny import tiny_model_spec
 
         model = tiny_model_spec(layers=1, dim=8, vocab=VOCAB, heads=2, kv_heads=1).model
         with mock.patch.dict(llama3.MODEL_FLAVORS, debugmodel=(lambda **_: deepcopy(model), 64)):
             yield
         return
+    from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
 
     def build(attn_backend: str, dim: int = 8, **_: Any) -> Any:
         rope = ComplexRoPE.Config(dim=dim // 2, max_seq_len=64, theta=500000, scaling="llama")

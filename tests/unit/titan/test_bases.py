@@ -17,7 +17,10 @@ from torchtitan_diloco.titan.version import INSTALL_03, V04
 @pytest.mark.parametrize("base", bases())
 def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "run.toml"
-    file.write_text(f'job.base = "{base}"\nmodel = {{n_layers = 2, hf_assets_path = "bundled:bpe2048"}}\n')
+    layers = 4 if "671b" in base else 2  # its first three are dense, and expert parallelism needs experts
+    file.write_text(
+        f'job.base = "{base}"\nmodel = {{n_layers = {layers}, hf_assets_path = "bundled:bpe2048"}}\n'
+    )
     if cli.dispatch(["validate", str(file)]):
         assert V04 and INSTALL_03 in capsys.readouterr().err
         return
@@ -30,4 +33,4 @@ def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.C
         resolved.config.parallelism.expert_parallel_comm_backend == "standard"
     ):  # the others need CUDA libraries
         with torch.device("meta"):
-            assert len(spec.model.build().layers) == 2
+            assert len(spec.model.build().layers) == layers

@@ -6,9 +6,12 @@ import pytest
 
 from tests.helpers import held_out_run, tiny
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.version import V04, installed
 
 ONLY_04 = pytest.mark.skipif(not V04, reason="needs TorchTitan 0.4")
+WITH_ATTN_GYM = pytest.mark.skipif(
+    not (V04 and installed("attn-gym")), reason="needs TorchTitan 0.4 and attn-gym"
+)
 MTP = "deepseek_v3.deepseek_v3_debugmodel_mtp"
 LORA = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel_lora"
 
@@ -17,7 +20,7 @@ LORA = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel_lora"
 @pytest.mark.parametrize(
     "model, layers, base",
     [
-        pytest.param("deepseek_v4", 3, "", marks=ONLY_04, id="deepseek_v4"),
+        pytest.param("deepseek_v4", 3, "", marks=WITH_ATTN_GYM, id="deepseek_v4"),
         pytest.param("muse_spark", 2, "", marks=ONLY_04, id="muse_spark"),
         pytest.param("deepseek_v3", 1, MTP, id="mtp"),
         pytest.param("llama3", 1, LORA, marks=ONLY_04, id="lora"),

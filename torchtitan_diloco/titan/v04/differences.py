@@ -27,6 +27,7 @@ if V05:
 
     DenseMXFP8 = transform.MXFP8LinearTransform
     GroupedMXFP8 = transform.MXFP8GroupedLinearTransform
+    QUANTIZING_TRANSFORMS = transform.QuantizationTransform.__subclasses__()
     WINDOWED_ATTENTION = {
         attention.SlidingWindowVarlenInnerAttention: cp_attention.UlyssesSlidingWindowVarlenInnerAttention
     }
@@ -36,6 +37,7 @@ else:
 
     DenseMXFP8 = transform.MXFP8LinearConverter.Config
     GroupedMXFP8 = transform.MXFP8GroupedLinearConverter.Config
+    QUANTIZING_TRANSFORMS = []
     WINDOWED_ATTENTION = {}
 
 __all__ = ["MTPLoss", "get_mtp_token_counts", "graphs_supported"]
