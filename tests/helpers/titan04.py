@@ -5,6 +5,7 @@ from typing import Any
 from torchtitan.components.optim import AdamW, OptimizersContainer
 
 from torchtitan_diloco.titan.v04 import differences
+from torchtitan_diloco.titan.v04.metrics import MetricsProcessor
 from torchtitan_diloco.titan.v04.model import set_context_length
 from torchtitan_diloco.titan.v04.optim import Optim
 
@@ -21,6 +22,7 @@ def default_adamw(**options: Any) -> Any:
 
 def trainer_config(cls: Any, *, model_spec: Any, optimizer: Any, **fields: Any) -> Any:
     set_context_length(model_spec.model, 2048)
+    fields.setdefault("metrics", MetricsProcessor.Config())  # 0.5's own has no `log`, which tests record
     return cls(model=model_spec.model, optim=Optim.Config(optimizer=optimizer), **fields)
 
 

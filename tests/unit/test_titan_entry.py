@@ -52,7 +52,7 @@ def enter(monkeypatch, capsys):
         monkeypatch.setenv("SETTINGS", json.dumps(dict(settings)))
         monkeypatch.setattr(sys, "argv", ["train", "--module", "own_configs", "--config", function, *flags])
         with pytest.raises(SystemExit) as ended:
-            torchtitan.train.main()
+            sys.exit(torchtitan.train.main() or 0)  # TorchTitan 0.5 turns an exit with 0 into a return
         assert ended.value.code == (0 if built else 2)
         return built.pop() if built else capsys.readouterr().err
 

@@ -9,6 +9,7 @@ from torchtitan import trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.titan.tensors import modules_of_type
 from torchtitan_diloco.titan.v04 import differences, hash_routing
 from torchtitan_diloco.titan.v04.batches import as_microbatch
@@ -80,7 +81,8 @@ class Trainer(trainer.Trainer):
 
     def __init__(self, config: Config) -> None:
         differences.require_supported(config, "the trainer's config")
-        super().__init__(config)
+        with without_message("of type frozenset may not be JSON serializable"):  # an island's `written`
+            super().__init__(config)
         self.metrics_processor.num_flops_per_token = differences.flops_per_token(self.engine)
         self.engine.forward_backward_step = lambda **batch: self.forward_backward_step(**batch)
         dropouts = modules_of_type(self.model_parts, torch.nn.Dropout)

@@ -37,7 +37,7 @@ def test_every_logged_step_reaches_the_events_and_tensorboard(tmp_path: Path) ->
     curves = EventAccumulator(str(tmp_path / "tb")).Reload()
     written = {each.step: each.value for each in curves.Scalars("loss_metrics/global_avg_loss")}
     assert written == pytest.approx(expected)
-    assert [each.step for each in curves.Scalars("outer/participants")] == [2, 4]
+    assert [each.step for each in curves.Scalars("outer/participants")] == [2, 4, 5]
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])
