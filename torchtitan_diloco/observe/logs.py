@@ -19,14 +19,14 @@ def hush_clients() -> None:
 
 
 @contextmanager
-def without_message(text: str) -> Iterator[None]:
-    """Drop the root logger's messages that contain ``text``: a TorchTitan warning that does not apply here."""
+def without_message(text: str, logger_name: str = "") -> Iterator[None]:
+    """Drop a logger's messages that contain ``text``: a TorchTitan warning that does not apply here."""
 
     def keep(record: logging.LogRecord) -> bool:
         return text not in str(record.msg)
 
-    logging.getLogger().addFilter(keep)
+    logging.getLogger(logger_name).addFilter(keep)
     try:
         yield
     finally:
-        logging.getLogger().removeFilter(keep)
+        logging.getLogger(logger_name).removeFilter(keep)

@@ -46,6 +46,8 @@ GRAPH = "accelerator_graph" if V05 else "cuda_graph"
 """The word for a CUDA graph in the names of settings and arguments."""
 COMPILED_REGIONS = "local_compile.regions" if V05 else "local_compile_regions"
 """Path in a model's config."""
+GPT_OSS_ATTENTION = "flex" if V05 else "varlen"
+"""0.5 trains its attention sinks with varlen attention only on GPUs that have FlashAttention 4."""
 NO_METRICS = ([], 0) if V05 else ([],)
 """The fields of a ``ForwardBackwardResult`` after its loss."""
 
@@ -185,7 +187,7 @@ _ROPE |= {"beta_fast": 32.0, "beta_slow": 1.0, "original_seq_len": 4096, "trunca
 
 def details(config: Any) -> dict[str, Any]:
     """Return the fields, by 0.4's names, that 0.5 keeps in another form in this part of a model's config."""
-    if V05 and isinstance(config, activation.LimitedSwiGLU.Config):
+    if V05 and isinstance(config, activation.ClampedSwiGLU.Config | activation.LimitedSwiGLU.Config):
         return {"swiglu_limit": config.limit}
     if not (V05 and isinstance(config, rope.RoPE.Config)):
         return {}

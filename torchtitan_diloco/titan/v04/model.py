@@ -51,7 +51,7 @@ def build_flavor(name: str, parallelism: run.ParallelismConfig, flavor: str, **o
     """Build a flavor with its full context length, and by default with the attention backend of 0.3."""
     build = importlib.import_module(f"torchtitan.models.{name}").build_model_config
     if "attn_backend" in inspect.signature(build).parameters:
-        options.setdefault("attn_backend", "varlen" if name == "gpt_oss" else "flex")
+        options.setdefault("attn_backend", differences.GPT_OSS_ATTENTION if name == "gpt_oss" else "flex")
     elif "attn_backend" in options:
         raise ValueError(f'"{name}" has one attention backend; remove the suffix of the flavor')
     conversions = options.pop("converters", [])

@@ -81,7 +81,7 @@ class Trainer(trainer.Trainer):
 
     def __init__(self, config: Config) -> None:
         differences.require_supported(config, "the trainer's config")
-        with without_message("of type frozenset may not be JSON serializable"):  # an island's `written`
+        with without_message("of type frozenset", "torchtitan.config.configurable"):  # an island's `written`
             super().__init__(config)
         self.metrics_processor.num_flops_per_token = differences.flops_per_token(self.engine)
         self.engine.forward_backward_step = lambda **batch: self.forward_backward_step(**batch)

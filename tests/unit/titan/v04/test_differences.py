@@ -1,5 +1,6 @@
 """TorchTitan 0.5 has moved hooks and settings. What depends on them has the same effect as on 0.4."""
 
+import hashlib
 import json
 import re
 from pathlib import Path
@@ -14,7 +15,11 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 from tests.helpers import islands, tiny
 from tests.unit.titan.v04.test_settings import translated
 from torchtitan_diloco.config.schema.catalog import unknown_model
+from torchtitan_diloco.config.schema.run import ModelConfig
+from torchtitan_diloco.config.schema.titan_names import TABLE
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.identity import architecture
+from torchtitan_diloco.titan.model import model_spec
 from torchtitan_diloco.titan.v04 import bases, differences
 from torchtitan_diloco.titan.version import INSTALL_03, V05
 
@@ -50,6 +55,18 @@ def test_wandb_gets_the_steps_and_training_survives_its_failure(is_reachable: bo
     rows = [call.args[0] for call in wandb.log.call_args_list]
     assert sum("loss_metrics/global_avg_loss" in row for row in rows) == 3 * is_reachable
     assert len(inner_events(tmp_path)) == 3
+
+
+def test_every_flavor_has_the_identity_that_it_has_on_03() -> None:
+    """Islands compare it when they join and resume. The digest is of the same lines on TorchTitan 0.3."""
+    lines = [
+        f"{name}/{flavor}/{key} {json.dumps(value)}\n"
+        for name, shapes in json.loads(TABLE.read_text())["shapes"].items()
+        for flavor in shapes.keys() - {"debugmodel_non_fused_qkv"}
+        for key, value in architecture(model_spec(ModelConfig(name=name, flavor=flavor))).items()
+        if value is not None
+    ]
+    assert hashlib.sha256("".join(sorted(lines)).encode()).hexdigest()[:16] == "5e926634acfd363d"
 
 
 @ONLY_05
