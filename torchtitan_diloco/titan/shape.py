@@ -70,7 +70,7 @@ def _is_standard(rope: dict[str, Any]) -> bool:
 def reshape(model: Any, shape: Shape, attn_backend: str, sequence_parallel: bool = True) -> None:
     """Give a dense Llama or Qwen config another shape, with its family's layer builder and initialization."""
     attention = _first_attention(model)
-    scaling = {
+    scaling: dict[str, Any] = {
         "scaling": "none" if shape.rope_scaling == 1 else "llama",
         "scaling_factor": shape.rope_scaling,
     }

@@ -48,7 +48,7 @@ COMPILED_REGIONS = "local_compile.regions" if V05 else "local_compile_regions"
 """Path in a model's config."""
 GPT_OSS_ATTENTION = "flex" if V05 else "varlen"
 """0.5 trains its attention sinks with varlen attention only on GPUs that have FlashAttention 4."""
-NO_METRICS = ([], 0) if V05 else ([],)
+NO_METRICS: tuple[Any, ...] = ([], 0) if V05 else ([],)
 """The fields of a ``ForwardBackwardResult`` after its loss."""
 
 # ---- settings ----------------------------------------------------------------------------------------------------------
@@ -284,7 +284,7 @@ class _Metrics05(metrics.MetricsProcessor):
         self.logger = self._build_metric_logger(config=config, **arguments)
         self.loggers.append(self.logger)
 
-    def _build_metric_logger(self, *, config: Config, **arguments: Any) -> Any:
+    def _build_metric_logger(self, *, config: Any, **arguments: Any) -> Any:
         wanted = [kind.Config() for key, kind in _LOGGERS.items() if getattr(config, key)]
         try:
             # Only TorchTitan's constructor knows which ranks write, and where.
