@@ -268,6 +268,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "semi_sync.none": ("semi_sync.methods.none",),
     "semi_sync.outage": ("semi_sync._released",),
     "semi_sync.outer_loop": (
+        "outer.budget",
         "semi_sync.session",
         "semi_sync.healing",
         "semi_sync._released",

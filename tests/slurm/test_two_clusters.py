@@ -102,7 +102,7 @@ def test_either_cluster_s_job_ends_and_is_followed_while_the_other_trains_on(
         first, second, _ = jobs[leaving]
         runs[leaving].let_time_run_out(first)
         assert runs[leaving].end_of(first) == ("FAILED", "75:0")  # saved, and left before its limit
-        left = runs[leaving].events(leaving)[-1]["t"]
+        left = [e for e in runs[leaving].events(leaving) if e["event"] != "job"][-1]["t"]
         runs[leaving].until_step(second, runs[leaving].reached(first) + 1)
         back = runs[leaving].events(leaving, "join")[-1]["t"]
         clusters[0].until(lambda back=back: together(back), 60)

@@ -219,7 +219,9 @@ class Reports:
 
     def _settled(self, island: int, known: Received) -> Received:
         """Add the deltas that were merged after a log's last report, which the other islands will soon forget."""
-        run = Run(self._name, {i: received.report for i, received in self._latest.items()})
+        # Another island may have seen those merges in a log that it has lost too.
+        reports = {i: received.aged(received.at) for i, received in self._latest.items()}
+        run = Run(self._name, reports | {island: known.report})
         summary = replace(known.report.summary, account=accounts_of(run).get(island))
         return replace(known, report=replace(known.report, summary=summary))
 

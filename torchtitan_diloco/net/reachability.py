@@ -81,7 +81,7 @@ def moved_address(config: RunConfig) -> str:
     file = run_folder(config) / ADDRESS_FILE
     try:
         address = file.read_text("utf-8-sig", errors="replace").strip()
-    except (FileNotFoundError, NotADirectoryError):
+    except (FileNotFoundError, NotADirectoryError, UnicodeEncodeError):  # other checks report such a path
         return ""
     except OSError as error:
         raise Unanswered(f"{file} cannot be read: {error.strerror}; make it readable, or remove it") from None

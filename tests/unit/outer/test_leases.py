@@ -109,7 +109,9 @@ def test_a_finished_gloo_island_waits_for_the_islands_of_the_last_term(monkeypat
         "Rendezvous",
         lambda *_, **__: Mock(serve=lambda behind: behind(), finished_islands=lambda state: []),
     )
-    connection = Mock(behind=list, membership=Mock(hold_s=0.0), marker=Mock(shows_rollback=bool))
+    connection = Mock(
+        behind=list, membership=Mock(hold_s=0.0), marker=Mock(shows_rollback=bool, shows_repetition=bool)
+    )
     transfer = state_transfer.StateTransfer(connection, Mock())
     hello = Mock(finished=True, num_islands=2)
     assert transfer.join(hello, Mock(leases=table), Mock()) == [1, 7]

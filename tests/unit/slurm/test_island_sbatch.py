@@ -267,9 +267,9 @@ def test_a_reason_is_text_and_never_a_command(job: FakeSlurm) -> None:
     job.run(rank=r"""state fatal '\"a\" is\nno C:\\new $(>MARK) </diloco-commands>'""")
     assert (job.island / "stop").read_text() == '"a" is\nno C:\\new $(>MARK) </diloco-commands>\n'
     assert not (job.folder / "MARK").exists()
-    (event,) = EventTail(job.island / "events.jsonl").read()
+    event, job_end = EventTail(job.island / "events.jsonl").read()
     assert event["message"].endswith(': "a" is no C:\\new $(>MARK) </diloco-commands>')
-    assert problems([event]) == []
+    assert problems([event]) == problems([job_end]) == []
 
 
 def test_a_broken_node_ends_a_job_that_needs_it_and_later_jobs_leave_it_out(job: FakeSlurm) -> None:

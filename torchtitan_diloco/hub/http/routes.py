@@ -240,7 +240,7 @@ class Service:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        return follow(work.__qualname__, task, on_failure=on_failure or self._stop)
+        return follow(getattr(work, "__qualname__", "task"), task, on_failure=on_failure or self._stop)
 
     async def _merge(self, job: Any) -> None:
         began = self.hub.now()
