@@ -178,7 +178,7 @@ def test_a_start_up_that_hangs_is_restarted_but_a_built_trainer_has_no_limit(job
     limits = "--island.stuck_after_s 10 --comm.train_timeout_seconds 5 --comm.init_timeout_seconds 5"
     code, said = job.run("trial.toml", "0", *limits.split(), rank=rank, HOSTS="n7")
     assert code == 0 and said.count("restarting in this job") == 1, said
-    (event,) = EventTail(job.island / "events.jsonl").read()
+    event, _job_end = EventTail(job.island / "events.jsonl").read()
     assert event["kind"] == "stuck" and "did not finish within 60 s" in event["message"]
     assert (job.island / "dump").exists()
 
