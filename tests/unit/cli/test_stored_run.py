@@ -20,6 +20,7 @@ from tests.unit.slurm.test_chain import Slurm
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.data.reading.checks import corpus_problems
 from torchtitan_diloco.net import run_terms
 from torchtitan_diloco.slurm import client
 
@@ -245,3 +246,13 @@ def test_an_address_file_that_hides_an_edit_is_named(command):
     edit("islands", [{"id": 0}, {"id": 1}])
     Path("outputs/run/lighthouse.address").write_text("http://127.0.0.1:1\n")
     assert "lighthouse.address: has no effect" in command("validate run.toml")
+
+
+def test_a_corpus_with_another_bos_than_its_source_asks_for_is_refused(tmp_path):
+    text = tmp_path / "text.txt"
+    text.write_text("And the king had seven sons in the land. " * 200)
+    prepare([text], "bundled:bpe2048", 16, tmp_path / "corpus", bos="always")
+    source = f'{{ path = "{tmp_path / "corpus"}", prepare_from = "{text}", bos = "tokenizer" }}'
+    (tmp_path / "run.toml").write_text(f"training = {{ seq_len = 16 }}\ndata = {{ sources = [{source}] }}\n")
+    (problem,) = corpus_problems(load_config(tmp_path / "run.toml").config)
+    assert 'set bos = "always"' in problem

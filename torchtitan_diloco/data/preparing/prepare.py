@@ -262,18 +262,31 @@ def ensure_prepared(
     check_fits(manifest, path, tokenizer_dir, seq_len)
     if prepare_from:
         check_same_source(manifest, path, prepare_from)
-        # The defaults accept any corpus, because `data prepare` may have made it with other options.
-        differs = {
-            ("text_key", "text"): text_key not in ("text", manifest.text_key),
-            ("format", "auto"): input_format not in ("auto", manifest.input_format),
-            ("bos", "always"): _omits_bos(bos, tokenizer_dir) and manifest.tokenizer.bos_id is not None,
-        }
-        for key, default in filter(differs.get, differs):
-            raise UserError(
-                f"data.sources.{key}: the corpus {path} was prepared with another value; "
-                f'set {key} = "{default}" to use that corpus, or give another path'
-            )
+        check_options(manifest, path, tokenizer_dir, text_key=text_key, input_format=input_format, bos=bos)
     return manifest
+
+
+def check_options(
+    manifest: Manifest,
+    path: str | Path,
+    tokenizer_dir: str | Path,
+    *,
+    text_key: str,
+    input_format: Format,
+    bos: Bos,
+) -> None:
+    """Raise UserError if a source with ``prepare_from`` asks for other options than its corpus was made with."""
+    # The defaults accept any corpus, because `data prepare` may have made it with other options.
+    differs = {
+        ("text_key", "text"): text_key not in ("text", manifest.text_key),
+        ("format", "auto"): input_format not in ("auto", manifest.input_format),
+        ("bos", "always"): _omits_bos(bos, tokenizer_dir) and manifest.tokenizer.bos_id is not None,
+    }
+    for key, default in filter(differs.get, differs):
+        raise UserError(
+            f"data.sources.{key}: the corpus {path} was prepared with another value; "
+            f'set {key} = "{default}" to use that corpus, or give another path'
+        )
 
 
 def _require_apart(inputs: Sequence[str | Path], target: Path, settings: Settings) -> None:
