@@ -25,6 +25,7 @@ from torchtitan_diloco.data.reading.checks import (
     corpus_problems,
     document_warnings,
     initial_load_warnings,
+    option_problems,
     unprepared_sources,
 )
 from torchtitan_diloco.errors import Finding, UserError
@@ -206,6 +207,11 @@ def corpora(run: Subject) -> Iterator[str]:
         yield from _errors(corpus_problems(view))
 
 
+def corpus_options(run: Subject) -> Iterator[str]:
+    for view in run.views:
+        yield from _errors(option_problems(view))
+
+
 def documents(run: Subject) -> Iterator[str]:
     for view in run.views:
         yield from document_warnings(view)
@@ -281,6 +287,7 @@ ALL: tuple[Check, ...] = (
     model_limits,
     raw_sources,
     corpora,
+    corpus_options,
     island_files,
     hub_files,
     callbacks,

@@ -20,7 +20,7 @@ from tests.unit.slurm.test_chain import Slurm
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.data.reading.checks import corpus_problems
+from torchtitan_diloco.data.reading.checks import option_problems
 from torchtitan_diloco.net import run_terms
 from torchtitan_diloco.slurm import client
 
@@ -254,5 +254,5 @@ def test_a_corpus_with_another_bos_than_its_source_asks_for_is_refused(tmp_path)
     prepare([text], "bundled:bpe2048", 16, tmp_path / "corpus", bos="always")
     source = f'{{ path = "{tmp_path / "corpus"}", prepare_from = "{text}", bos = "tokenizer" }}'
     (tmp_path / "run.toml").write_text(f"training = {{ seq_len = 16 }}\ndata = {{ sources = [{source}] }}\n")
-    (problem,) = corpus_problems(load_config(tmp_path / "run.toml").config)
+    (problem,) = option_problems(load_config(tmp_path / "run.toml").config)
     assert 'set bos = "always"' in problem

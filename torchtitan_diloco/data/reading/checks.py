@@ -11,7 +11,7 @@ from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
-from torchtitan_diloco.data.manifest import FILE_NAME, Manifest, load_manifest
+from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.errors import Finding, UserError
 
 _TEXT_SUFFIXES = frozenset({".txt", ".jsonl", ".parquet"})
@@ -37,26 +37,40 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
             manifest = load_manifest(path, setting=setting)
             if os.access(assets.resolve(tokenizer) / "tokenizer.json", os.R_OK):
                 check_fits(manifest, path, tokenizer, seq_len)
-                _check_options(config, manifest, path)
             else:
                 check_seq_len(manifest, path, seq_len)
         except UserError as error:
             yield Finding.of(error)
 
 
-def _check_options(config: RunConfig, manifest: Manifest, path: str) -> None:
+def option_problems(config: RunConfig) -> Iterator[str]:
+    """Yield a message for each source with ``prepare_from`` whose corpus was prepared with other options."""
+    tokenizer = config.model.hf_assets_path
     for source in config.data.sources:
-        if source.path == path and source.prepare_from:
-            from torchtitan_diloco.data.preparing.prepare import check_options  # slow: imports the tokenizers
+        files = Path(source.path, FILE_NAME), assets.resolve(tokenizer) / "tokenizer.json"
+        if (
+            not source.prepare_from
+            or is_retired(config, source)
+            or not all(os.path.isfile(file) for file in files)
+        ):
+            continue
+        from torchtitan_diloco.data.preparing.prepare import check_options  # slow: imports the tokenizers
 
+        try:
+            manifest = load_manifest(source.path)
+        except UserError:  # ``corpus_problems`` reports it
+            continue
+        try:
             check_options(
                 manifest,
-                path,
-                config.model.hf_assets_path,
+                source.path,
+                tokenizer,
                 text_key=source.text_key,
                 input_format=source.format,
                 bos=source.bos,
             )
+        except UserError as error:
+            yield Finding.of(error)
 
 
 def unprepared_sources(config: RunConfig) -> Iterator[Finding]:

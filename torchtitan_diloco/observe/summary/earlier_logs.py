@@ -108,7 +108,7 @@ def _carried_account(past: Summary, now: Summary) -> TokenCounts | None:
     if past.account is None:
         return None
     inherited = now.account.trained - now.totals.tokens - now.repeated_tokens if now.account else 0
-    if now.account and inherited > past.account.merged / 2 and now.account.merged >= past.account.merged:
+    if now.account and inherited > past.account.trained / 2 and now.account.merged >= past.account.merged:
         return None
     # The unmerged work was in the lost checkpoints.
     return total([past.account, TokenCounts(lost={"crash": past.account.pending})])
