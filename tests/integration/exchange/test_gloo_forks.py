@@ -136,9 +136,11 @@ def test_over_real_sockets_the_loser_keeps_its_history_and_names_it(
 
 @pytest.mark.timed
 def test_an_island_that_continued_alone_without_its_lighthouse_joins_the_others_again_at_their_slot(
-    lighthouse: LighthouseConfig, tmp_path: Path
+    lighthouse: LighthouseConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has more slots and fewer tokens. Nobody would get past the slots that it has behind it."""
+    # A Lighthouse that has kept its marks would not let the others begin a second history.
+    monkeypatch.setattr("torchtitan_diloco.exchange.gloo.marker.Marker.read", lambda marker, generation: [])
     proxy = Proxy(int(lighthouse.address.rsplit(":", 1)[1]))
     through = replace(lighthouse, address=f"http://127.0.0.1:{proxy.port}")
 
