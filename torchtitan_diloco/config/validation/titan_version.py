@@ -78,7 +78,8 @@ def removed_settings(config: RunConfig) -> Iterator[str]:
         yield needs_03("training.enable_cpu_offload with tensor or context parallelism", "set it to false")
     if V05 and (training.dtype, training.mixed_precision_param) == ("bfloat16", "float32"):
         yield needs_03(
-            'training.dtype = "bfloat16" with mixed_precision_param = "float32"', 'set it to "float32"'
+            'training.dtype = "bfloat16" with mixed_precision_param = "float32"',
+            'set training.dtype = "float32"',
         )
 
 
