@@ -33,6 +33,9 @@ add_layer() {
     "$layer/bin/python" -m pip install -q --no-compile --no-warn-conflicts "$2"
 }
 
+# A layer may shadow a package with a version that lacks its pytest plug-in, so load only those that the tests use.
+export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=xdist.plugin,pytest_timeout,_hypothesis_pytestplugin
+
 status=0
 graphs=tests/integration/accelerator/test_cuda_graphs.py
 # run_files VENV TIERS FILE...
