@@ -1,7 +1,6 @@
 """One island's side of elastic data: which leases it reads, what it claims, and what its headers ask for."""
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -91,7 +90,7 @@ class LeaseHolder:
     def request(self, outer: OuterState, spans: Spans, per_term: Mapping[str, float]) -> Request:
         """Ask for ``per_term`` samples of each source, and keep the leases that have samples left and are wanted."""
         table = outer.leases or Leases()
-        surplus = self._surplus(self._own(outer))
+        surplus = set().union(*(self._surplus(source, pool) for source, pool in self.pools(outer).items()))
         keep = []
         for name, (position, stop) in spans.items():
             is_unread_claim = not position and name not in table.positions
@@ -105,21 +104,28 @@ class LeaseHolder:
             sources={name: [*self._layouts[name], math.ceil(count)] for name, count in per_term.items()},
         )
 
-    def _surplus(self, leases: Mapping[str, Lease]) -> set[str]:
-        """Return the island's grants that it would not finish in time, as after a much faster island has joined."""
+    def _surplus(self, source: str, pool: Pool) -> set[str]:
+        """Return the grants that the island should trade for others, once its term is shortened.
+
+        It would not finish some in time, as after a much faster island has joined. Others repeat text while samples of
+        an earlier epoch are free again, which no slot grants to an island that has enough.
+        """
         surplus: set[str] = set()
-        stock: Counter[str] = Counter()
-        for name in (
-            sorted(leases, key=lambda name: parse_name(name).begin) if self._term < self._longest else ()
-        ):
+        if self._term == self._longest:
+            return surplus
+        free_epoch = pool.first_free(self.masks[source]) // pool.layout.samples
+        stock = 0
+        for name in sorted(pool.leases, key=lambda name: parse_name(name).begin):
             about = parse_name(name)
-            unread = leases[name].size - leases[name].done
+            lease = pool.leases[name]
             if about.island != self._island or about.claim is not None or name in self._given_up:
                 continue
-            if stock[about.source] + unread > SURPLUS * leases[name].wanted:
+            unread = lease.size - lease.done
+            is_ahead = self._epoch(pool.layout, about, lease.done) > free_epoch
+            if is_ahead or stock + unread > SURPLUS * lease.wanted:
                 surplus.add(name)
             else:
-                stock[about.source] += unread
+                stock += unread
         return surplus
 
     def restart(self, outer: OuterState, in_flight: Positions, skipped: Positions) -> Spans:
@@ -177,7 +183,7 @@ class LeaseHolder:
         for name, position in avoid.items():
             if parse_name(name).source == source:
                 free -= pool.unleased(name, position)
-        spare = self._surplus(pool.leases) | {
+        spare = self._surplus(source, pool) | {
             name for name, about in names.items() if about.claim is not None
         }
         epochs = {name: self._epoch(pool.layout, about, read.get(name, 0)) for name, about in names.items()}

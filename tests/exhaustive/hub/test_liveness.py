@@ -29,6 +29,7 @@ OPERATED_REGRESSIONS = (
     0,  # the purged log is the only one that has seen a queued island's deltas merged
     5034,  # results follow a state download, and only the purged ledger has the slots before them
     6044,  # two sites are purged, and only one's lost log has seen the other's last delta merged
+    6179,  # samples of the first epoch are free again while the only island has enough of the second
 )
 
 
