@@ -6,7 +6,7 @@ island has recorded them, its parameters before and after the exchange of every 
 
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,16 +14,16 @@ import numpy as np
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
+from tests.golden.codec_reference import rounded_to_bf16
+from tests.golden.format_reference import ROWS, Tensors, flatten, place
 from tests.golden.reference import (
-    ROWS,
     Outer,
     Result,
     Send,
-    Tensors,
     Turn,
-    flatten,
-    mix,
-    place,
+    apply,
+    keep_pace,
+    next_delta_begins,
     replay,
     schedule,
 )
@@ -74,12 +74,37 @@ class Paces:
     """What the reference must be told of the islands to say when each sends what, by island.
 
     skipped: inner steps that an island did not make, since it went on from another's state, which was ahead.
+    strides: with ``semi_sync.keep_pace``, the ratio of each island's step time to the fastest's.
     """
 
     sync_every: Mapping[int, int]
     steps: Mapping[int, int]
     tokens_per_step: Mapping[int, int]
     skipped: Mapping[int, Collection[int]] = field(default_factory=dict)
+    strides: Mapping[int, float] = field(default_factory=dict)
+
+
+def turns_of(island: int, folder: Path, outer: Outer, paces: Paces) -> tuple[list[Turn], list[int]]:
+    """Return an island's turns, and the steps that it has trained.
+
+    A slower island chooses its steps and sends by what it has heard of the fastest. They are read from its record, and
+    must be on time: no step may come between a slot's due step and its send, and no send may be a whole step too early.
+    """
+    steps = paces.steps[island]
+    turns = schedule(paces.sync_every[island], steps, outer)
+    stride = paces.strides.get(island, 1.0)
+    if stride == 1:
+        return turns, [step for step in range(1, steps + 1) if step not in paces.skipped.get(island, ())]
+    record = json.loads((folder / "steps.json").read_text())
+    trained = [entry["step"] for entry in record]
+    paced = []
+    for turn in turns:
+        send = next((entry for entry in record if entry["slots_sent"] > turn.slot), record[-1])
+        is_on_time = send["step"] <= turn.sent < send["reached"] + 1 + stride
+        if not (is_on_time or turn.final):
+            raise Mismatch(f"island {island}, slot {turn.slot}: due at step {turn.sent}, but sent at {send}")
+        paced.append(keep_pace(turn, trained, send["step"]))
+    return paced, trained
 
 
 def check_run(
@@ -137,18 +162,14 @@ def check_run(
         check_checkpoint(i, last_checkpoint(folders[i]), results, outer, gloo)
         if paces is not None:
             counts = {slot: sent[i] for slot, sent in sends.items()}
-            check_counts(i, counts, results, outer, paces)
+            turns, trained = turns_of(i, folders[i], outer, paces)
+            check_counts(i, counts, results, outer, turns, trained, paces.tokens_per_step[i])
             recorded = load_file(folders[i] / "parameters.safetensors")
-            check_parameters(
-                i,
-                recorded,
-                counts,
-                parts,
-                results,
-                schedule(paces.sync_every[i], paces.steps[i], outer),
-                {result.slot: 0.0 if result.slot in taken else outer.alpha for result in results},
-                [s for s in range(1, paces.steps[i] + 1) if s not in paces.skipped.get(i, ())],
-            )
+            # A heal replaces the local parameters.
+            rules = {
+                r.slot: replace(outer, alpha=0.0, rebase=False) if r.slot in taken else outer for r in results
+            }
+            check_parameters(i, recorded, counts, parts, results, turns, rules, trained)
     return results
 
 
@@ -234,21 +255,26 @@ def check_checkpoint(island: int, folder: Path, results: list[Result], outer: Ou
 
 
 def check_counts(
-    island: int, sends: Mapping[int, Send], results: list[Result], outer: Outer, paces: Paces
+    island: int,
+    sends: Mapping[int, Send],
+    results: list[Result],
+    outer: Outer,
+    turns: Sequence[Turn],
+    trained: Sequence[int],
+    tokens_per_step: int,
 ) -> None:
-    """Steps and tokens of every send: those since the fragment was last applied, which restarts the count."""
+    """Steps and tokens of every send: those that the island has trained, and no earlier slot has merged or discarded."""
     committed = {result.slot for result in results}
-    skipped = paces.skipped.get(island, ())
     since = [0] * outer.fragments
-    for turn in schedule(paces.sync_every[island], paces.steps[island], outer):
+    for turn in turns:
         expect(f"island {island}, slot {turn.slot} was sent", turn.slot in sends, True)
-        made = range(since[turn.fragment] + 1, turn.sent + 1)
-        send, steps = sends[turn.slot], sum(step not in skipped for step in made)
+        send = sends[turn.slot]
+        steps = sum(since[turn.fragment] < step <= turn.sent for step in trained)
         where = f"island {island}, slot {turn.slot}"
         expect(f"{where}, steps", send.steps, steps)
-        expect(f"{where}, tokens", send.tokens, steps * paces.tokens_per_step[island])
+        expect(f"{where}, tokens", send.tokens, steps * tokens_per_step)
         if turn.slot in committed:
-            since[turn.fragment] = turn.applied
+            since[turn.fragment] = next_delta_begins(turn, outer)
     expect(f"island {island}, number of slots", len(sends), turn.slot + 1)
 
 
@@ -259,19 +285,19 @@ def check_parameters(
     parts: list[list[str]],
     results: list[Result],
     turns: Sequence[Turn],
-    alphas: Mapping[int, float],
+    rules: Mapping[int, Outer],
     made: list[int],
 ) -> None:
     """What the island trained: changed by nothing but the inner optimizer and the applies, each exactly when it is due.
 
-    alphas: by committed slot. made: the island's inner steps.
+    rules: the settings by which each committed slot is applied. made: the island's inner steps.
     """
     outcome = {result.slot: result for result in results}
     coarse = next(iter(sends.values())).coarse
     names = sorted({name.split(" ", 2)[2] for name in recorded})
     steps = sorted({int(name.split(" ", 2)[1]) for name in recorded})
 
-    def apply(turn: Turn) -> None:
+    def apply_result(turn: Turn) -> None:
         if turn.slot not in outcome:
             return
         anchor, offset = outcome[turn.slot].anchor, 0
@@ -279,18 +305,19 @@ def check_parameters(
             values = rows(local, piece)
             new = anchor[offset : offset + values.size].reshape(values.shape)
             offset += values.size
-            values[...] = mix(values, new, alphas[turn.slot], place(piece)[0] in coarse)
+            applied = apply(turn, values, sends[turn.slot].parameters[piece], new, rules[turn.slot])
+            values[...] = rounded_to_bf16(applied) if place(piece)[0] in coarse else applied
 
     expect(f"island {island}, steps", steps, made)
     for step in steps:
         local = {name: recorded[f"before {step} {name}"].copy() for name in names}
         for turn in (t for t in turns if t.applied == step and t.sent < step):
-            apply(turn)
+            apply_result(turn)
         for turn in (t for t in turns if t.sent == step):
             for piece, sent in sends[turn.slot].parameters.items():
                 same_bits(f"island {island}, step {step}, sent {piece}", sent, rows(local, piece))
             if turn.applied == step:
-                apply(turn)
+                apply_result(turn)
         for name in names:
             same_bits(
                 f"island {island}, after step {step}, {name}", recorded[f"after {step} {name}"], local[name]

@@ -14,8 +14,8 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
-from tests.golden.island import Case, Island, Plan
-from tests.golden.reference import sha256
+from tests.golden.format_reference import sha256
+from tests.golden.island import STEP_CLOCK, Case, Edition2, Island, Plan
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.train import end
@@ -42,7 +42,7 @@ def train(run: dict[str, Any], number: int, rank: int, folder: Path) -> None:
     island = Island(
         number,
         Plan(**run["plans"][number]),
-        Case(**run["case"]),
+        (Edition2 if "transport" in run["case"] else Case)(**run["case"]),
         folder,
         lambda merge: GlooTransport(
             IslandConfig(id=number), lighthouse, TransportConfig(exchange_timeout_s=30.0), merge
@@ -52,7 +52,8 @@ def train(run: dict[str, Any], number: int, rank: int, folder: Path) -> None:
         shard=shard if ranks > 1 else lambda model: None,
     )
     island.join()
-    island.train()
+    with STEP_CLOCK.installed():
+        island.train()
     island.finish()
     if rank == 0:
         (folder / f"island-{number}" / "cpu.json").write_text(json.dumps(describe_cpu()))

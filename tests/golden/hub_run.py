@@ -7,8 +7,9 @@ from typing import Any
 
 from harness.hub_islands import together
 from tests.golden.compare import check_run
-from tests.golden.island import Case, Island, Plan, paces, slots_of
+from tests.golden.island import STEP_CLOCK, Case, Edition2, Island, Plan, paces, slots_of
 from tests.golden.reference import Result
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Merge
@@ -17,13 +18,23 @@ from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.workers.process import PoolConfig
 
 
-def settings_of(case: Case, plan: Plan, islands: int) -> dict[str, Any]:
+class PatientTransport(HubTransport):
+    """Waits for each result. On a stalled machine, an island would otherwise train on as if the hub were unreachable."""
+
+    @property
+    def is_cut_off(self) -> bool:
+        return False
+
+
+def settings_of(case: Case | Edition2, plan: Plan, islands: int) -> dict[str, Any]:
     """What islands agree on, flat, as far as a hub looks at it."""
     config = asdict(case.config(plan, islands))
     flat = {f"semi_sync.{key}": value for key, value in config.items() if not isinstance(value, dict)}
     for table in ("outer", "merge", "codec"):
         flat |= {f"semi_sync.{table}.{key}": value for key, value in config[table].items()}
     every, steps = case.run or (plan.sync_every, plan.steps)
+    if isinstance(case, Edition2) and case.budget:
+        flat["training.tokens"] = case.budget
     return flat | {"semi_sync.sync_every": every, "training.steps": steps}
 
 
@@ -31,22 +42,32 @@ def settings_of(case: Case, plan: Plan, islands: int) -> dict[str, Any]:
 class HubRun:
     """A run and what must come of it: see ``check_run``. All plans must have the same number of slots."""
 
-    case: Case
+    case: Case | Edition2
     plans: Sequence[Plan]
     workers: int = 0
 
     def check(self, folder: Path) -> list[Result]:
         """Do it below ``folder``; raises Mismatch unless it is the reference's, local parameters included."""
+        self.run(folder)
+        outer = self.case.outer(islands=len(self.plans), slots=slots_of(self.case, self.plans[0]))
+        return check_run(folder, range(len(self.plans)), replace(outer, hub=True), paces=paces(self.plans))
+
+    def run(self, folder: Path) -> None:
         count = len(self.plans)
         settings = settings_of(self.case, self.plans[0], count)
         server = HubServer(
-            "127.0.0.1", 0, "golden", Timeouts(), folder / "syncer", pool=PoolConfig(self.workers)
+            "127.0.0.1",
+            0,
+            "golden",
+            Timeouts(lease_s=HANG_S),
+            folder / "syncer",
+            pool=PoolConfig(self.workers),
         )
         serving = server.in_thread()
 
         def transport(island: int, merge: Merge) -> HubTransport:
             config = TransportConfig(kind="hub", urls=[server.url], streams=2)
-            return HubTransport(IslandConfig(id=island), LighthouseConfig(), config, merge)
+            return PatientTransport(IslandConfig(id=island), LighthouseConfig(), config, merge)
 
         try:
             islands = [
@@ -62,11 +83,10 @@ class HubRun:
                 for i, plan in enumerate(self.plans)
             ]
             together([island.join for island in islands])
-            together([island.train for island in islands])
+            with STEP_CLOCK.installed():
+                together([island.train for island in islands])
             for island in islands:
                 island.finish()
         finally:
             server.stop()
             serving.join(10)
-        outer = self.case.outer(islands=count, slots=slots_of(self.case, self.plans[0]))
-        return check_run(folder, range(count), replace(outer, hub=True), paces=paces(self.plans))

@@ -3,10 +3,15 @@
 What it leaves behind has the layout of a real run folder, so one comparison reads both.
 """
 
+import json
+import tempfile
+import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from safetensors.torch import save_file
@@ -15,14 +20,16 @@ from torch.distributed.tensor import DTensor
 
 from tests.golden.codec_reference import Wire
 from tests.golden.compare import Paces
-from tests.golden.reference import Outer
+from tests.golden.reference import EDITION_2, Outer
+from tests.helpers.timeouts import until
 from torchtitan_diloco.checkpoint.outer import write_outer
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters, canonical_tensors
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.semi_sync import Setup, make_method
+from torchtitan_diloco.semi_sync import Setup, make_method, pace
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 VOCABULARY = 61  # odd, so that no number of ranks divides it
@@ -33,7 +40,7 @@ ROW = 8  # tokens
 class Plan:
     """How one island trains. Islands may differ in it: sync_every, and rows of ``ROW`` tokens per inner step and rank.
 
-    All but ``width``, the size of the model's layers.
+    All but ``width``, the size of the model's layers. ``stride`` is its step time over the fastest island's.
     """
 
     sync_every: int
@@ -41,6 +48,7 @@ class Plan:
     rows: int = 2
     dtype: str = "float32"
     width: int = 12
+    stride: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -102,24 +110,73 @@ class Case:
         )
         wire = Wire(self.wire, self.block, self.density, self.rounding == "stochastic")
         return Outer(
-            lr,
-            momentum,
-            nesterov,
-            self.schedule,
-            self.weight,
-            self.fragments,
-            self.overlap,
-            self.alpha,
-            wire,
-            self.feedback,
-            run,
-            islands,
-            slots,
+            lr=lr,
+            momentum=momentum,
+            nesterov=nesterov,
+            schedule=self.schedule,
             least=self.least,
+            weight=self.weight,
+            wire=wire,
+            feedback=self.feedback,
+            fragments=self.fragments,
+            overlap=self.overlap,
+            alpha=self.alpha,
+            run=run,
+            islands=islands,
+            slots=slots,
         )
 
 
-def slots_of(case: Case, plan: Plan) -> int:
+@dataclass(frozen=True)
+class Edition2:
+    """Like ``Case``, for a file with ``job.edition = 2`` that sets only what is named here.
+
+    The package's loader resolves the other settings, whereas the reference has its own copy of them.
+
+    run: sync_every and steps. budget: training.tokens, if not 0.
+    """
+
+    transport: str
+    run: tuple[int, int]
+    fragments: int = 1
+    overlap: int = 0
+    alpha: float = 0.0
+    budget: int = 0
+
+    def config(self, plan: Plan, islands: int) -> SemiSyncConfig:
+        sync_every, steps = self.run
+        lines = [
+            "job.edition = 2",
+            'model.name = "llama3"',
+            f"training.steps = {steps}",
+            f"training.tokens = {self.budget}" if self.budget else "",
+            f'transport.kind = "{self.transport}"',
+            'transport.urls = ["http://127.0.0.1:1"]' if self.transport == "hub" else "",
+            f"semi_sync.num_islands = {islands}",
+            'semi_sync.found = "wait_all"',  # the comparison follows every island from the first slot
+            f"semi_sync.sync_every = {sync_every}",
+            f"semi_sync.fragments = {self.fragments}",
+            f"semi_sync.overlap = {self.overlap}",
+            f"semi_sync.mix_alpha = {self.alpha}",
+        ]
+        with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
+            print(*lines, sep="\n", file=file, flush=True)
+            return load_config(file.name).config.semi_sync
+
+    def outer(self, run: str = "golden", islands: int = 1, slots: int = 0) -> Outer:
+        return replace(
+            EDITION_2,
+            fragments=self.fragments,
+            overlap=self.overlap,
+            alpha=self.alpha,
+            budget=self.budget,
+            run=run,
+            islands=islands,
+            slots=slots,
+        )
+
+
+def slots_of(case: Case | Edition2, plan: Plan) -> int:
     """Of the whole run: those before its last step, and one of every fragment at it."""
     sync_every, steps = case.run or (plan.sync_every, plan.steps)
     return (steps - 1) * case.fragments // sync_every + case.fragments
@@ -136,7 +193,23 @@ def paces(
         {i: plan.steps for i, plan in enumerate(plans)},
         {i: plan.rows * ROW * (ranks[i] if ranks else 1) for i, plan in enumerate(plans)},
         skipped or {},
+        {i: plan.stride for i, plan in enumerate(plans)},
     )
+
+
+class StepClock(threading.local):
+    """The clock by which an island times its steps, so that its stride does not depend on the machine's load."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def installed(self) -> AbstractContextManager[Any]:
+        return mock.patch.object(pace, "time", self)
+
+
+STEP_CLOCK = StepClock()
 
 
 class RunningScale(nn.Module):
@@ -175,7 +248,7 @@ class Island:
         self,
         number: int,
         plan: Plan,
-        case: Case,
+        case: Case | Edition2,
         folder: Path,
         make_transport: Callable[..., Any],
         *,
@@ -193,6 +266,7 @@ class Island:
         self.data = torch.Generator().manual_seed(1000 * number + self.group.rank)
         self.step = 0
         self.recorded: dict[str, torch.Tensor] = {}
+        self.steps: list[dict[str, int]] = []
         setup = Setup(
             config=case.config(plan, islands),
             steps=case.run[1] if case.run else plan.steps,
@@ -209,6 +283,8 @@ class Island:
             dump_sends=self.folder / "sends",
             settings=dict(settings or {}),
         )
+        if isinstance(case, Edition2):  # as the trainer sets it up
+            setup = replace(setup, sync_every=None, tokens=case.budget or None, background=True)
         method = make_method(setup)
         assert isinstance(method, DiLoCo)
         self.method = method
@@ -232,12 +308,23 @@ class Island:
 
     def train(self) -> None:
         """The whole run after ``join``; the parameters before and after each exchange are kept for ``finish``."""
-        while self.step < self.plan.steps:
-            self.inner_step()
-            made = self.step
+        while self.step < self.method.clock.last_step:
+            made = self.method.inner_step(self.step + 1, self._timed_step)
             self.record("before", made)
             self.step = self.method.after_inner_step(made, self.tokens_per_step)
             self.record("after", made)
+            self.steps.append({"step": made, "reached": self.step, "slots_sent": self.method.next_slot})
+
+    def _timed_step(self, step: int) -> None:
+        self.inner_step()
+        STEP_CLOCK.now += self.plan.stride
+        # Islands compare their step times from the third step on. A run this short could end before any report arrives.
+        if step == 3 and self.plan.stride > 1 and self.group.is_gateway:
+            until(self._knows_fastest, "the fastest island's step time")
+
+    def _knows_fastest(self) -> bool:
+        fastest = self.method.session.transport.fastest_peer(self.plan.stride)
+        return fastest is not None and fastest.step_s == 1
 
     def record(self, moment: str, step: int) -> None:
         """This island's parameters now, by name, as float32. All ranks."""
@@ -247,6 +334,7 @@ class Island:
     def finish(self) -> None:
         if self.group.is_gateway:
             save_file(self.recorded, self.folder / "parameters.safetensors")
+            (self.folder / "steps.json").write_text(json.dumps(self.steps))
         description, tensors = self.method.state()
         if description:
             write_outer(self.folder / "checkpoint" / f"step-{self.step}", description, tensors)

@@ -10,8 +10,9 @@ import torch
 from torch import nn
 
 from tests.golden.compare import read_send, rounds
+from tests.golden.format_reference import flatten
 from tests.golden.island import Case, Island, Plan
-from tests.golden.reference import flatten, replay
+from tests.golden.reference import replay
 from tests.golden.turns import Crashed, Turns, TurnsTransport
 from tests.helpers.methods import method_of
 from torchtitan_diloco.checkpoint.outer import read_outer, write_outer
