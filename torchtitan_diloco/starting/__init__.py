@@ -50,6 +50,7 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
         length.fit_length(draft, tokens, is_pretrained=weights is not None)
         text.add_source(draft, sample, folder)
     if weights is not None:
+        memory.choose_fragments(draft)
         memory.remark_on_memory(draft)
     draft.put(
         "job.description", f"{inputs.model or 'A small Llama 3'} on {inputs.text}, from the recipe {name}"

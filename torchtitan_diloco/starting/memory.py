@@ -1,5 +1,6 @@
-"""Compare the memory that a draft's islands need with that of this machine."""
+"""Lower the memory that a draft's islands need, and compare it with that of this machine."""
 
+import math
 import os
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -7,6 +8,7 @@ from tempfile import TemporaryDirectory
 import psutil
 
 from torchtitan_diloco.config.parsing.islands import island_configs
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.launcher.devices import visible_gpus
 from torchtitan_diloco.planning.gpu_memory import gpu_memory, tensor_memory
 from torchtitan_diloco.planning.model_size import parameter_count
@@ -14,11 +16,27 @@ from torchtitan_diloco.planning.resources import hub_memory, node_memory
 from torchtitan_diloco.starting.draft import Draft
 from torchtitan_diloco.units import size
 
+PARAMETERS_PER_FRAGMENT = 2e7
+
+
+def _load(draft: Draft) -> RunConfig:
+    with TemporaryDirectory() as folder:
+        return draft.load(Path(folder, "draft.toml")).config
+
+
+def choose_fragments(draft: Draft) -> None:
+    """Sync a large model in fragments, because a sync has three buffers of its fragment's size. Raises UserError."""
+    configs = island_configs(_load(draft))
+    sync = configs[0].semi_sync
+    shortest_interval = min(config.island.own_sync_every or sync.sync_every for config in configs)
+    fragments = min(shortest_interval, math.ceil(parameter_count(configs[0]) / PARAMETERS_PER_FRAGMENT))
+    if sync.traits.shared_anchor and fragments > sync.fragments:
+        draft.put("semi_sync.fragments", fragments, "syncing the model in parts takes less memory")
+
 
 def remark_on_memory(draft: Draft) -> None:
     """Give the estimate of `plan` for islands of one rank, and warn if the host has less. Raises UserError."""
-    with TemporaryDirectory() as folder:
-        run = draft.load(Path(folder, "draft.toml")).config
+    run = _load(draft)
     config = island_configs(run)[0]
     islands = run.semi_sync.num_islands
     parameters = parameter_count(config)
