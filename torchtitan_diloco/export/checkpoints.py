@@ -190,7 +190,7 @@ def stored_states(
 ) -> tuple[list[Checkpoint], list[Checkpoint]]:
     """Return the checkpoints and the milestones that no rollback has discarded. Raises UserError if there are none.
 
-    With ``hub``, the milestones are only the hub's. If ``run`` is a milestone, these are the states beside it.
+    With ``hub``, the milestones are only the hub's. If ``run`` is a milestone, all states beside it are returned.
     """
     if is_milestone(run):
         place = run.resolve().parent

@@ -13,7 +13,9 @@ from torchtitan_diloco.island.routing import Shards
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.sharded import Extent, Handle, ShardedTensor
+from torchtitan_diloco.outer.state import OuterStep, OuterStepResult
 from torchtitan_diloco.runtime import in_background
 
 Gather = Callable[[], Concatenated]
@@ -52,6 +54,10 @@ class DataPath:
     def prefetch(self, fragment: Fragment, flat: torch.Tensor, wait: bool = False) -> None:
         """Start to distribute values that the ranks will probably fetch or load. Callable from any thread."""
 
+    def prefetching(self, fragment: Fragment, outer_step: OuterStep) -> OuterStep:
+        """Return an outer step that also starts to distribute its result, before that is due."""
+        return outer_step
+
     def fetch(self, fragment: Fragment, flat: torch.Tensor | None) -> Shards:
         """Return this rank's shards of ``flat``, which must not be modified."""
         return self.parameters.distribute(fragment, flat)
@@ -64,7 +70,7 @@ class DataPath:
         tensors: IslandParameters | None = None,
     ) -> None:
         """Set a fragment to ``alpha * local + (1 - alpha) * flat``."""
-        (tensors or self.parameters).scatter(fragment, flat, alpha)
+        (tensors or self.parameters).load(fragment, self.fetch(fragment, flat), alpha)
 
 
 class BackgroundDataPath(DataPath):
@@ -81,7 +87,9 @@ class BackgroundDataPath(DataPath):
         parts: Sequence[tuple[Extent, ...]] = (),
     ) -> None:
         super().__init__(parameters)
-        self._fragments, self._pool, self._parts = fragments, pool, parts or [()] * len(fragments)
+        self._fragments = fragments
+        self._pool = pool
+        self._parts = parts or [()] * len(fragments)
         self._shared = pool.share(self)
         self._last_job = completed()
         self._prefetched = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # flat tensor -> Future[Handle]
@@ -109,22 +117,23 @@ class BackgroundDataPath(DataPath):
         if wait:
             future.result()
 
+    def prefetching(self, fragment: Fragment, outer_step: OuterStep) -> OuterStep:
+        def step_and_prefetch(merged: Merged) -> OuterStepResult:
+            result = outer_step(merged)
+            for values in (result.anchor, *merged.moments.values()):
+                self.prefetch(fragment, values)
+            return result
+
+        return step_and_prefetch
+
     def fetch(self, fragment: Fragment, flat: torch.Tensor | None) -> Shards:
-        group, key = self.parameters.group, None
+        group = self.parameters.group
+        key = None
         if group.is_gateway:
             assert flat is not None
             future = self._prefetched.pop(flat, None)
             key = self._pool.detach(future.result() if future else self._distribute(fragment, flat))
         return dict(self._pool.pop(group.broadcast(key)))
-
-    def load(
-        self,
-        fragment: Fragment,
-        flat: torch.Tensor | None,
-        alpha: float = 0.0,
-        tensors: IslandParameters | None = None,
-    ) -> None:
-        (tensors or self.parameters).load(fragment, self.fetch(fragment, flat), alpha)
 
     def _gather(self, fragment: Fragment, key: int) -> Concatenated:
         parts = self._parts[fragment.index]
@@ -145,7 +154,8 @@ class BackgroundDataPath(DataPath):
         self._pool.run({rank: (*call, flat if rank in gateways else None) for rank in range(self._pool.size)})
 
     def _gather_on_rank(self, index: int, key: int, tag: int, part: torch.Tensor | None) -> None:
-        shards, channel = self._pool.pop(key)(), self._pool.channel(tag)
+        shards = self._pool.pop(key)()
+        channel = self._pool.channel(tag)
         self.parameters.gather(self._fragments[index], shards, part, self._parts[index], channel)
 
     def _distribute_on_rank(self, index: int, key: int, tag: int, part: torch.Tensor | None) -> None:

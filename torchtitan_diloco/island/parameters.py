@@ -164,9 +164,8 @@ class IslandParameters:
         with self._staging.pushing():
             for shard in self._shards(fragment, self.group.rank):
                 held = self._held(shard)
-                before, base = (
-                    each[shard.piece].view_as(held).to(held.device, non_blocking=True) for each in (old, new)
-                )
+                before = old[shard.piece].view_as(held).to(held.device, non_blocking=True)
+                base = new[shard.piece].view_as(held).to(held.device, non_blocking=True)
                 if alpha:
                     base = before.float() * alpha + base * (1.0 - alpha)
                 values = held.float()  # in place, in float32 training

@@ -10,7 +10,7 @@ from torchtitan_diloco.outer.norms import square_norm
 
 
 class PseudoGradient:
-    """Anchor minus local parameters, computed lazily (see ``Values``).
+    """Anchor minus local parameters. ``read`` computes a tile when the encoder asks for it (see ``Values``).
 
     ``finite`` and ``square``, the squared L2 norm, cover the values read so far. Read each value once.
 
@@ -20,9 +20,12 @@ class PseudoGradient:
 
     def __init__(self, fragment: Fragment, anchor: torch.Tensor, local: Concatenated, first: int = 0) -> None:
         """Wrap the fragment's flat ``anchor`` and its current ``local`` values, both from element ``first`` on."""
-        self.numel, self.spare = local.numel, local.spare
-        self.finite, self.square = True, 0.0
-        self.anchor, self._local = anchor, local
+        self.numel = local.numel
+        self.spare = local.spare
+        self.finite = True
+        self.square = 0.0
+        self.anchor = anchor
+        self._local = local
         exact = anchor.dtype.itemsize
         self._rounded = [
             (slice(p.offset - first, p.offset + p.numel - first), p.spec.dtype)
@@ -31,6 +34,7 @@ class PseudoGradient:
         ]
 
     def read(self, here: slice, out: torch.Tensor) -> None:
+        """Subtract the local parameters at ``here`` from the anchor, and add the result to the norm."""
         start = self._start(here)
         for place, values in self._local.parts(here):
             torch.sub(start[place], values, out=out[place])
@@ -44,7 +48,8 @@ class PseudoGradient:
             return start
         start = start.clone()
         for stretch, dtype in self._rounded:
-            low, high = max(stretch.start, here.start), min(stretch.stop, here.stop)
+            low = max(stretch.start, here.start)
+            high = min(stretch.stop, here.stop)
             if low < high:
                 part = start[low - here.start : high - here.start]
                 part.copy_(part.to(dtype))

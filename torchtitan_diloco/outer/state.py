@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -134,7 +133,7 @@ class OuterStepResult:
 
 
 OuterStep = Callable[[Merged], OuterStepResult]
-"""Compute the outer step from a fragment's merged delta, overwriting it. Callable from any thread."""
+"""Compute the outer step from a fragment's merged delta, overwriting it. Callable from any thread. See ``step_into``."""
 
 
 class StateStorage:
@@ -248,7 +247,8 @@ class OuterState:
         Pretrained weights count as ``tokens``, and at least as one, so that they take precedence over random weights.
         A branch's ``inherited`` amendments enter the lineage, so that islands which differ in them settle on one state.
         """
-        self.slot, self.positions = slot, {name: position for name, position in positions.items() if position}
+        self.slot = slot
+        self.positions = {name: position for name, position in positions.items() if position}
         self.origin = Origin(weights_digest(state.digest for state in self.states))
         # No slot has adopted the token budget yet, but the first outer steps already need it.
         budget = adopt((), self.clock.budget.request(()), 0) if self.clock and self.clock.budget else ()
@@ -282,10 +282,16 @@ class OuterState:
         return self.positions | (self.leases.positions if self.leases else {})
 
     def outer_step(self, fragment: int, slot: int) -> OuterStep:
-        """Return a slot's outer step, bound to the fragment's current state."""
+        """Return a slot's outer step, bound to the fragment's current state. ``step_into`` computes that step."""
         state = self.states[fragment]
+        storage = self.storage
         optimizer = self.optimizer.at(slot, self.amendments, state.tokens).on(self.fragments[fragment])
-        return partial(_adapted_step, self.storage, optimizer, state)
+
+        def step(merged: Merged) -> OuterStepResult:
+            # The adaptive step's rate and momentum depend on the weights, which only the merge knows.
+            return storage.outer_step(optimizer.adapted(merged.heaviest), state, merged)
+
+        return step
 
     def commit(
         self,
@@ -311,31 +317,46 @@ class OuterState:
             recorded: The islands for which ``FragmentState.last_merges`` gets this slot.
         """
         old = self.states[fragment]
-        amendments = adopt(old.amendments, asked, slot + len(self.states))
-        amendments = adopt(
-            amendments, self._ending(slot, fragment, tokens, amendments), slot + len(self.states)
-        )
-        new = [amendment.to_json() for amendment in amendments[len(old.amendments) :]]
-        lineage = link(old.lineage, slot, fragment, advance.digest, participants, members, new)
-        trail = extend(old.trail, lineage)
-        counted = (old.version + 1, advance.digest, lineage, old.tokens + tokens, trail, amendments)
-        extra = {**old.extra, **advance.extra}
-        merges = {**old.last_merges, **dict.fromkeys(map(str, recorded), slot)}
+
+        # Amendments take effect a round later, when every island has learned of them.
+        effective = slot + len(self.states)
+        amendments = adopt(old.amendments, asked, effective)
+        end_of_run = self._ending(slot, fragment, tokens, amendments)
+        amendments = adopt(amendments, end_of_run, effective)
+        adopted = [amendment.to_json() for amendment in amendments[len(old.amendments) :]]
+
+        lineage = link(old.lineage, slot, fragment, advance.digest, participants, members, adopted)
         committed = FragmentState(
-            advance.anchor, advance.momentum, *counted, extra, advance.consensus, advance.norms, merges
+            anchor=advance.anchor,
+            momentum=advance.momentum,
+            version=old.version + 1,
+            digest=advance.digest,
+            lineage=lineage,
+            tokens=old.tokens + tokens,
+            trail=extend(old.trail, lineage),
+            amendments=amendments,
+            extra={**old.extra, **advance.extra},
+            consensus=advance.consensus,
+            norms=advance.norms,
+            last_merges={**old.last_merges, **dict.fromkeys(map(str, recorded), slot)},
         )
         self.states[fragment] = committed
+        self._commit_samples(positions, members, requests)
+        self.slot = max(self.slot, slot + 1)
+        return committed
+
+    def _commit_samples(
+        self, positions: Mapping[str, int], members: Mapping[int, Holds], requests: Mapping[int, Request]
+    ) -> None:
+        """Record which samples a slot has merged, and who reads the next ones."""
         if requests:
             self.leases = (self.leases or Leases()).commit(requests, members, positions, self.positions)
-            self.positions = {
-                n: at for n, at in self.positions.items() if split(n)[0] not in self.leases.pools
-            }
+            leased = self.leases.pools
+            self.positions = {name: at for name, at in self.positions.items() if split(name)[0] not in leased}
         else:
             self.positions |= positions
         if self.hand_over:
             self.members = dict(members)
-        self.slot = max(self.slot, slot + 1)
-        return committed
 
     def _ending(
         self, slot: int, fragment: int, tokens: int, adopted: Sequence[Amendment]
@@ -472,12 +493,6 @@ class OuterState:
             raise ValueError(f"tensor {error} is missing") from None
 
 
-def _adapted_step(
-    storage: StateStorage, optimizer: OuterOptimizer, state: FragmentState, merged: Merged
-) -> OuterStepResult:
-    return storage.outer_step(optimizer.adapted(merged.heaviest), state, merged)
-
-
 def step_into(
     new: dict[str, torch.Tensor],
     optimizer: OuterOptimizer,
@@ -485,48 +500,73 @@ def step_into(
     merged: Merged,
     first: int = 0,
 ) -> OuterStepResult:
-    """Run the outer step and its checks in one pass over memory, on all threads, tile by tile as the delta is merged.
+    """Finish the merge, take the outer step and hash both results, on all threads.
 
-    The new anchor overwrites the delta, and the optimizer's new state goes to the tensors in ``new``. If the tensors hold
-    only a part of the fragment, ``first`` is its offset.
+    ``state`` stays as it is, because the slot may still fail. The new anchor overwrites the merged delta.
+
+    Args:
+        new: Receives the optimizer's new state, such as the momentum.
+        first: The offset of the tensors in their fragment, if they hold only a part of it.
     """
-    delta, old = merged.delta, state.buffers()
+    values = merged.delta
+    array = values.numpy()
+    old = {name: tensor for name, tensor in state.buffers().items() if name in new}
     # Whole tensors are stepped one by one, each on all of torch's threads, which bounds their temporaries.
     tiles = [(slice(0, merged.whole().numel()), [])] if optimizer.whole_tensors else merged.take_tiles()
-    before, after, values = Checksum(), Checksum(), delta.numpy()
-    first_turns, second_turns = Turns(), Turns()  # a checksum must see the tiles in order
+    delta_checksum = Checksum()
+    anchor_checksum = Checksum()
+    # Each checksum must see the tiles in order.
+    delta_turns = Turns()
+    anchor_turns = Turns()
 
-    def step(number: int) -> tuple[StepNorms, bool]:
-        (here, fills), norms = tiles[number], StepNorms()
+    def merge_step_and_hash(number: int) -> tuple[StepNorms, bool]:
+        # These are fused, so that a tile passes through memory once and stays in the CPU's cache.
+        tile, merges = tiles[number]
+        norms = StepNorms()
         try:
-            for fill in fills:
-                fill()
-            with first_turns.take(number):
-                before.add(values[here])
-            for part, group in optimizer.by_rate(first + here.start, first + here.stop):
-                at = slice(here.start + part.start, here.start + part.stop)
-                buffers = {name: old[name][at] for name in new if name in old}, {n: new[n][at] for n in new}
-                norms.add(group.measured_update(state.anchor[at], delta[at], *buffers, state.version + 1))
-            with second_turns.take(number):
-                after.add(values[here])
+            for merge in merges:
+                merge()  # ``Plan.sum_tile`` writes the weighted mean of the islands' deltas to values[tile]
+            with delta_turns.take(number):
+                delta_checksum.add(array[tile])
+            for part, at_its_rate in optimizer.by_rate(first + tile.start, first + tile.stop):
+                here = slice(tile.start + part.start, tile.start + part.stop)
+                measured = at_its_rate.measured_update(
+                    state.anchor[here],
+                    values[here],
+                    {name: tensor[here] for name, tensor in old.items()},
+                    {name: tensor[here] for name, tensor in new.items()},
+                    state.version + 1,
+                )
+                norms.add(measured)
+            with anchor_turns.take(number):
+                anchor_checksum.add(array[tile])
         except BaseException:
-            first_turns.cancel()
-            second_turns.cancel()
+            delta_turns.cancel()
+            anchor_turns.cancel()
             raise
         # If the anchor's change is finite, so is the new anchor.
-        return norms, math.isfinite(norms.update_sq) or is_finite(delta[here])
+        return norms, math.isfinite(norms.update_sq) or is_finite(values[tile])
 
-    norms, finite = StepNorms(), True
-    for tile_norms, is_tile_finite in spread(step, range(len(tiles)), delta.numel()):
+    norms = StepNorms()
+    finite = True
+    for tile_norms, is_tile_finite in spread(merge_step_and_hash, range(len(tiles)), values.numel()):
         norms.add(tile_norms)
-        finite = finite and is_tile_finite
+        finite &= is_tile_finite
+
     momentum = new.pop(MOMENTUM_BUFFER, None)
     extra = {**new, **merged.moments}
-    for tensor in extra.values():
-        before.add(tensor.numpy())
-        finite = finite and is_finite(tensor)
+    for tensor in extra.values():  # the islands must agree on these too
+        delta_checksum.add(tensor.numpy())
+        finite &= is_finite(tensor)
     return OuterStepResult(
-        delta, momentum, after.digest(), before.hex(), finite, extra, merged.consensus, norms
+        anchor=values,
+        momentum=momentum,
+        digest=anchor_checksum.digest(),
+        merged=delta_checksum.hex(),
+        finite=finite,
+        extra=extra,
+        consensus=merged.consensus,
+        norms=norms,
     )
 
 

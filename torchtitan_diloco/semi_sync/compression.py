@@ -71,21 +71,20 @@ class Compressor:
     def encode(self, fragment: int, slot: int, delta: Values, **moments: torch.Tensor) -> torch.Tensor:
         """Encode a float32 delta, which may be overwritten, and the slot's moments as a uint8 payload.
 
-        Each tile is encoded while it is in the CPU cache, so the delta passes through memory once.
+        Without error feedback, this fuses the subtraction with the encoding: the codec has ``PseudoGradient.read`` compute
+        one tile at a time, so no float32 copy of the delta is made.
         """
-        return self.merge.pack(fragment, slot, self._encode_delta(fragment, slot, delta), moments)
-
-    def _encode_delta(self, fragment: int, slot: int, delta: Values) -> torch.Tensor:
         if self._codec.is_plain and not self._feedback:
-            return whole(delta).view(torch.uint8)  # lossless, so no encoding is needed
-        buffer = buffer_pool.empty(self._encoders[fragment].nbytes, torch.uint8)
+            encoded = whole(delta).view(torch.uint8)  # float32 values are their own encoding
+            return self.merge.pack(fragment, slot, encoded, moments)
+        encoded = buffer_pool.empty(self._encoders[fragment].nbytes, torch.uint8)
         # The noise depends only on the slot and the sender, so a resumed or replayed run rounds alike.
         seed = noise_seed(self._run_id, slot, fragment, self._island) if self._codec.stochastic else None
         if self._feedback:
-            self._feedback[fragment].propose(whole(delta), buffer, seed)
+            self._feedback[fragment].propose(whole(delta), encoded, seed)
         else:
-            self._encoders[fragment].encode(delta, buffer, seed)
-        return buffer
+            self._encoders[fragment].encode(delta, encoded, seed)
+        return self.merge.pack(fragment, slot, encoded, moments)
 
     def blank(self, fragment: int, slot: int = 0) -> torch.Tensor:
         """Return a placeholder payload for an unusable delta, which the header excludes from the merge."""

@@ -1,4 +1,9 @@
-"""The gateway's part of a pending sync: encode and offer the delta, and commit the outcome to the outer state."""
+"""The gateway's part of a sync, in order.
+
+OutgoingDelta.send         1. subtract, 2. encode
+Transport.offer            3. exchange, 4. merge, 5. step, in the transport's threads while the island trains on
+StreamingGateway.poll      6. commit
+"""
 
 import logging
 import math
@@ -15,12 +20,10 @@ from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.digest import is_finite
-from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.outcome import IDLE, Failure
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.sharded import map_parts
-from torchtitan_diloco.outer.state import OuterStepResult
+from torchtitan_diloco.outer.state import OuterStep
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
@@ -46,67 +49,50 @@ class OutgoingDelta:
     the training thread reads only once ``flight.offered`` is done.
 
     Attributes:
-        delta, moments: Collect the ranks' shards of the delta and of the optimizer moments.
-        outer_step: Computes the new anchor from the merged delta.
+        subtract: Collects the ranks' shards, and returns the anchor minus those. ``DiLoCo.send`` defines it.
+        moments: Collect the ranks' shards of the optimizer moments.
+        outer_step: Computes the new anchor from the merged delta. The transport holds it until the slot ends, so it must
+            not refer to the delta's buffers.
     """
 
     flight: PendingSync
     header: Header
     anchor: torch.Tensor
-    delta: Callable[[], PseudoGradient]
+    subtract: Callable[[], PseudoGradient]
     moments: Mapping[str, Gather]
-    outer_step: Callable[[Merged], OuterStepResult]
+    outer_step: OuterStep
     wire: Compressor
     guard: DeltaGuard
     transport: Transport
 
     def send(self) -> None:
         flight = self.flight
-        payload = self._withhold() if flight.withheld else self._encode()
+        index = flight.fragment
+
+        # 1. Subtract. The other ranks send their shards in any case, so the gateway receives even a withheld delta.
+        delta = self.subtract()
+        moments = {name: gathered(gather) for name, gather in self.moments.items()}
+
+        # 2. Encode.
+        if flight.withheld:
+            payload = self.wire.blank(index, flight.slot)
+            flight.report = self.guard.report(index, 0.0, 0, self.header.version, [self.anchor])
+        else:
+            delta.finite &= all(all(map_parts(is_finite, moment)) for moment in moments.values())
+            payload = self.wire.encode(index, flight.slot, delta, **moments)
+            # The encoder has run the subtraction, so the delta's norm and finiteness are known only now.
+            flight.finite = delta.finite
+            norm = math.sqrt(delta.square)
+            flight.report = self.guard.report(
+                index, norm, self.header.steps, self.header.version, [self.anchor], flight.vouched
+            )
+            if not delta.finite:
+                payload = self.wire.blank(index, flight.slot)
+        del delta, moments  # the merge can then reuse their buffers
+
+        # 3. Exchange, 4. merge and 5. step. Over gloo, ``SlotProtocol.bulk_done`` takes the last two.
         header = replace(self.header, finite=self.header.finite and flight.finite, guard=flight.report)
         self.transport.offer(header, payload, self.outer_step)
-
-    def _encode(self) -> torch.Tensor:
-        flight = self.flight
-        index = flight.fragment
-        values = self.delta()
-        moments = {name: gathered(gather) for name, gather in self.moments.items()}
-        values.finite &= all(all(map_parts(is_finite, moment)) for moment in moments.values())
-        payload = self.wire.encode(index, flight.slot, values, **moments)
-        # The delta is computed while it is encoded, so its norm and finiteness are known only now.
-        flight.finite = values.finite
-        norm = math.sqrt(values.square)
-        flight.report = self.guard.report(
-            index, norm, self.header.steps, self.header.version, [self.anchor], flight.vouched
-        )
-        return payload if values.finite else self.wire.blank(index, flight.slot)
-
-    def _withhold(self) -> torch.Tensor:
-        flight = self.flight
-        # The other ranks send their shards in any case, so the gateway has to receive them.
-        self.delta()
-        for gather in self.moments.values():
-            gather()
-        flight.report = self.guard.report(flight.fragment, 0.0, 0, self.header.version, [self.anchor])
-        return self.wire.blank(flight.fragment, flight.slot)
-
-
-@dataclass(frozen=True, slots=True)
-class PrefetchingOuterStep:
-    """Takes the outer step in the transport's thread, and sends the result to the ranks before it is due.
-
-    The transport holds it until the slot ends, so it must not refer to the delta's buffers.
-    """
-
-    outer_step: Callable[[Merged], OuterStepResult]
-    path: DataPath
-    fragment: Fragment
-
-    def __call__(self, merged: Merged) -> OuterStepResult:
-        result = self.outer_step(merged)
-        for values in (result.anchor, *merged.moments.values()):
-            self.path.prefetch(self.fragment, values)
-        return result
 
 
 class StreamingGateway:
@@ -161,11 +147,9 @@ class StreamingGateway:
             flight=flight,
             header=header,
             anchor=outer.states[index].anchor,
-            delta=delta,
+            subtract=delta,
             moments=moments,
-            outer_step=PrefetchingOuterStep(
-                outer.outer_step(index, slot), self._path, outer.fragments[index]
-            ),
+            outer_step=self._path.prefetching(outer.fragments[index], outer.outer_step(index, slot)),
             wire=self._session.wire,
             guard=self._session.guard,
             transport=self.transport,
@@ -175,20 +159,24 @@ class StreamingGateway:
         flight.offered = self._path.submit(outgoing.send)
 
     def poll(self, flight: PendingSync, patient: bool) -> Outcome | None:
-        """See ``StreamingLoop.poll``."""
+        """Wait briefly for the slot's outcome, and commit it. See ``StreamingLoop.poll``."""
         outer = self._session.state
         index = flight.fragment
         if not wait([flight.offered], POLL_S).done:
             return None
         flight.offered.result()  # raises the data path's error
         cut_off = not patient and self.transport.is_cut_off
+        # Short waits come first, so that short stalls have a cause too.
+        timeout_s = 0.0 if cut_off else min(POLL_S, max(FIRST_POLL_S, flight.polled_s / 4))
         try:
             if self._session.must_rejoin():
                 raise LineageSuperseded("the run is rolled back")
-            outcome = self._await_result(flight, 0.0 if cut_off else POLL_S)
+            flight.polled_s += timeout_s
+            outcome = self.transport.result(flight.slot, timeout_s)
         except LineageSuperseded as reason:
             return Outcome(flight.slot, "behind", reason=str(reason))
         if outcome is None:
+            self._count_wait(flight, timeout_s)
             return Outcome(flight.slot, "open") if cut_off else None
         if outcome.status == "committed" and outer.states[index].version != flight.version:
             # A heal has replaced the anchor from which this result was computed.
@@ -196,22 +184,12 @@ class StreamingGateway:
         if flight.withheld and outcome.failure is Failure.NO_FINITE_DELTA:
             # ``offer`` has marked the withheld delta as not finite only to have its samples skipped.
             outcome = replace(outcome, reason=IDLE)
-        self._apply(flight, outcome)
+        self._commit(flight, outcome)
         # The outcome is broadcast, and the anchor reaches the ranks through the data path instead.
         return replace(outcome, advance=None)
 
-    def _await_result(self, flight: PendingSync, timeout_s: float) -> Outcome | None:
-        """Wait for the slot's outcome, and book that time to the islands that have yet to reach the slot."""
-        # Short waits come first, so that short stalls have a cause too.
-        timeout_s = min(timeout_s, max(FIRST_POLL_S, flight.polled_s / 4))
-        flight.polled_s += timeout_s
-        outcome = self.transport.result(flight.slot, timeout_s)
-        if outcome is None and (waiting := self.transport.waiting()):
-            for island in waiting.late:
-                flight.late_s[island] = round(flight.late_s.get(island, 0.0) + timeout_s, 3)
-        return outcome
-
-    def _apply(self, flight: PendingSync, outcome: Outcome) -> None:
+    def _commit(self, flight: PendingSync, outcome: Outcome) -> None:
+        """6. Make the outer step's result the fragment's state, or pass a slot that has failed."""
         outer = self._session.state
         index = flight.fragment
         committed = outcome.status == "committed"
@@ -221,7 +199,7 @@ class StreamingGateway:
             self._session.wire.settle(index, flight.slot, committed=committed, counted=counted)
         parent = outer.lineage
         positions = outer.committed_positions()
-        outcome.apply(outer, index)
+        outcome.apply(outer, index)  # calls ``OuterState.commit``
         if committed or outcome.status == "failed":
             state = outer.states[index]
             self._account.settle(index, flight.slot, counted, state.version, state.lineage)
@@ -231,6 +209,12 @@ class StreamingGateway:
                 parent, positions, outer, outcome, REJECTED if outcome.rejected or flight.withheld else ""
             )
         self.transport.publish(outer)
+
+    def _count_wait(self, flight: PendingSync, waited_s: float) -> None:
+        """Book a wait to the islands that have yet to reach the slot."""
+        if waiting := self.transport.waiting():
+            for island in waiting.late:
+                flight.late_s[island] = round(flight.late_s.get(island, 0.0) + waited_s, 3)
 
     def phase(self) -> Phase:
         """Called by signal handlers, also after the island has left."""

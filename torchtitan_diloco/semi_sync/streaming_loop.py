@@ -182,7 +182,20 @@ class StreamingLoop(OuterLoop):
         if flight.landed:
             return Outcome(flight.slot, "committed")
         # If the slot reassigns shards, training past it would read samples that go to other islands.
-        return self._outcome(flight, patient=self.has_trained_enough() or at_once or self.data.reassigns)
+        patient = self.has_trained_enough() or at_once or self.data.reassigns
+        calls = self._gateway_calls
+
+        def poll() -> tuple[Outcome, bool] | None:
+            outcome = self.poll(flight, patient)
+            return None if outcome is None else (outcome, flight.finite)
+
+        # All ranks also learn whether the gateway has found the delta finite.
+        outcome, flight.finite = calls.wait(
+            poll,
+            phase=self._gateway.phase if self._gateway else "offer",
+            on_drain=lambda _: calls.target.withdraw(),
+        )
+        return outcome
 
     def poll(self, flight: PendingSync, patient: bool) -> Outcome | None:
         """Apply a slot's outcome to the outer state and return it; return None while it is unknown. Gateway only.
@@ -231,7 +244,8 @@ class StreamingLoop(OuterLoop):
         had_work = self.counters.steps[flight.fragment] > 0 and not flight.withheld
         rejected = self._is_rejected(outcome)
         if outcome.status == "committed":
-            self._apply_commit(flight, outcome)
+            self.take_over(flight)
+            self._account_for_commit(flight, outcome)
         elif outcome.status == "behind":
             step = self._heal_and_retry(flight, step)
             if self.run_entry.situation is Situation.ROLLED_BACK:  # the slot belongs to the discarded history
@@ -253,9 +267,9 @@ class StreamingLoop(OuterLoop):
         self.failure_limit.record(failed=had_work and outcome.status == "failed", reason=outcome.reason)
         return step
 
-    def _apply_commit(self, flight: PendingSync, outcome: Outcome) -> None:
+    def _account_for_commit(self, flight: PendingSync, outcome: Outcome) -> None:
+        """Count the tokens that a committed slot has lost, and follow what it has decided."""
         index = flight.fragment
-        self.take_over(flight)
         if flight.withheld:
             self.loss_guard.miss_slot()
             self.count_lost("rejected", [index])
@@ -338,7 +352,7 @@ class StreamingLoop(OuterLoop):
             self.flights.sort(key=lambda each: each.landed)  # ``settle`` takes the first
             if self._gateway:
                 self._gateway.withdraw()
-            outcome = self._outcome(flight)
+            outcome = self.await_result(flight, at_once=True)
             if outcome.status == "behind":  # heal after the restart
                 outcome = replace(outcome, status="withdrawn")
                 self._abandon_feedback(flight)
@@ -364,18 +378,3 @@ class StreamingLoop(OuterLoop):
         if self.rebases:
             return self.setup.island in outcome.participants
         return flight.finite and not self._is_rejected(outcome)
-
-    def _outcome(self, flight: PendingSync, patient: bool = True) -> Outcome:
-        """Wait for the outcome on all ranks, which also learn whether the gateway has found the delta finite."""
-        calls = self._gateway_calls
-
-        def poll() -> tuple[Outcome, bool] | None:
-            outcome = self.poll(flight, patient)
-            return None if outcome is None else (outcome, flight.finite)
-
-        outcome, flight.finite = calls.wait(
-            poll,
-            phase=self._gateway.phase if self._gateway else "offer",
-            on_drain=lambda _: calls.target.withdraw(),
-        )
-        return outcome

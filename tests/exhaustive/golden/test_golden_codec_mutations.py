@@ -33,8 +33,8 @@ RUNS = {
 """By what shows a fault. Those that need values no training makes are planted in tests/unit/outer only."""
 
 USE = [
-    Fault("encoded without the residual", compression, "self._feedback[fragment].propose(whole(delta), buffer, seed)",
-          "self._encoders[fragment].encode(delta, buffer, seed)", "feedback"),
+    Fault("encoded without the residual", compression, "self._feedback[fragment].propose(whole(delta), encoded, seed)",
+          "self._encoders[fragment].encode(delta, encoded, seed)", "feedback"),
     Fault("residual moves whatever becomes of the slot", compression, "            if counted:", "            if True:",
           "feedback"),
     Fault("residual never settled", compression, "            if counted:", "            if False:", "feedback"),

@@ -10,7 +10,7 @@ from tests.golden.memory_run import MemoryRun
 from tests.golden.turns import Stuck
 from tests.helpers.codec_forms import by_torch
 from tests.helpers.mutations import Fault, plant
-from torchtitan_diloco.island import parameters
+from torchtitan_diloco.island import data_path, parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, shares, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
 from torchtitan_diloco.outer.optim import lr_schedule, sgd
@@ -70,21 +70,20 @@ FAULTS = [
     Fault("order of the islands", weighted_mean, "key=lambda c: c.island)", "key=lambda c: -c.island)", PLAIN),
     Fault("an island left out", weighted_mean, "for contribution in ordered], shares,",
           "for contribution in ordered[:-1]], shares[:-1],", PLAIN),
-    Fault("stale anchor", state, "advance.anchor, advance.momentum, *", "old.anchor, advance.momentum, *", PLAIN),
-    Fault("momentum not kept", state, "advance.anchor, advance.momentum, *", "advance.anchor, None, *", PLAIN),
-    Fault("momentum one slot late", state, "advance.anchor, advance.momentum, *",
-          "advance.anchor, old.momentum, *", PLAIN),
-    Fault("digest of the old anchor", state, "momentum, after.digest(),", "momentum, state.digest,", PLAIN),
-    Fault("version not counted", state, "old.version + 1, advance", "old.version, advance", PLAIN),
+    Fault("stale anchor", state, "anchor=advance.anchor", "anchor=old.anchor", PLAIN),
+    Fault("momentum not kept", state, "momentum=advance.momentum", "momentum=None", PLAIN),
+    Fault("momentum one slot late", state, "momentum=advance.momentum", "momentum=old.momentum", PLAIN),
+    Fault("digest of the old anchor", state, "anchor_checksum.digest()", "state.digest", PLAIN),
+    Fault("version not counted", state, "version=old.version + 1", "version=old.version", PLAIN),
     Fault("lineage without its history", state, "link(old.lineage, slot", 'link("", slot', PLAIN),
-    Fault("committed tokens not added up", state, "lineage, old.tokens + tokens, trail", "lineage, tokens, trail", PLAIN),
+    Fault("committed tokens not added up", state, "tokens=old.tokens + tokens", "tokens=tokens", PLAIN),
     Fault("an island wrongly without a vote", quorum, "header.steps > 0", "header.steps > 2", PLAIN),
     Fault("order of the tensors", fragments, "in sorted(rows, key=lambda r: (r[0].name, r[1])):", "in rows:", PLAIN),
     # What only shows with several fragments, overlap and mixing.
     Fault("momentum of another fragment", state,
-          "self.storage, optimizer, state)",
-          "self.storage, optimizer, replace(state, momentum=None if "
-          "(m := self.states[fragment - 1].momentum) is None else m.repeat(9)[: self.fragments[fragment].numel]))",
+          "storage = self.storage\n",
+          "storage = self.storage; state = replace(state, momentum=None if "
+          "(m := self.states[fragment - 1].momentum) is None else m.repeat(9)[: self.fragments[fragment].numel])\n",
           STREAMING),
     Fault("lineage of another fragment", state, "link(old.lineage, slot", "link(self.states[0].lineage, slot", STREAMING),
     Fault("fragments in another order", slots, "return slot % self.fragments",
@@ -114,7 +113,7 @@ FAULTS = [
     Fault("alpha swapped", parameters, "* alpha + values * (1.0 - alpha)", "* (1.0 - alpha) + values * alpha", QUARTER),
     Fault("alpha as one rounding", parameters, "values = held.float() * alpha + values * (1.0 - alpha)",
           "values = torch.lerp(values, held.float(), alpha)", QUARTER),
-    Fault("alpha left out", parameters, "distribute(fragment, flat), alpha)", "distribute(fragment, flat))", QUARTER),
+    Fault("alpha left out", data_path, "fetch(fragment, flat), alpha)", "fetch(fragment, flat))", QUARTER),
     Fault("rows of another range", parameters, "part.relative_to(box)",
           "part.relative_to(part)", STREAMING),
 ]  # fmt: skip

@@ -94,7 +94,9 @@ class SlotProtocol:
         return self._on_answer(sender, message)
 
     def bulk_done(self, attempt: tuple[int, str], payloads: dict[int, torch.Tensor]) -> list[Effect]:
-        """Handle a completed transfer stage.
+        """Merge the payloads that have arrived, take the outer step, and confirm its digest to the other islands.
+
+        With more than a few islands, each merges only its own slices first, and a second transfer gathers those.
 
         Args:
             payloads: Parts by island, including this island's own. All the others are consumed.
@@ -113,6 +115,7 @@ class SlotProtocol:
         else:
             merged = self.merge.decode(fragment, offer.division.join(payloads))
             weights = [*offer.weights]
+        # ``state.step_into`` computes the mean and the step together.
         advance = offer.outer_step(merged.weighted(weights))
         if not advance.finite:  # the same bytes everywhere, so everybody sees it
             return self._fail(offer, NOT_FINITE)

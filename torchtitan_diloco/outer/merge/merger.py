@@ -50,15 +50,18 @@ class Merger:
         island: int,
         result_codec: Codec | None = None,
     ) -> None:
-        self._codec, self._result_codec = codec, result_codec or codec
+        self._codec = codec
+        self._result_codec = result_codec or codec
         self._weight: Weight = weight
-        self._fragments, self._slices = fragments, slices
+        self._fragments = fragments
+        self._slices = slices
         self._plans = self.make_plans()
         self._result_plans = self._plans
         if result_codec is not None:
             self._result_plans = [SlicedPlan(result_codec, self._ranges(f)) for f in fragments]
         self._error_feedback = error_feedback and not self._result_codec.is_plain
-        self._run_id, self._island = run_id, island
+        self._run_id = run_id
+        self._island = island
         self._residuals: list[dict[int, torch.Tensor]] = [{} for _ in fragments]  # by slice
         self._candidates: dict[int, tuple[int, dict[int, torch.Tensor]]] = {}  # fragment -> slot, by slice
 
@@ -111,7 +114,7 @@ class Merger:
     def __call__(
         self, fragment: int, contributions: Sequence[Contribution], slot: int | None = None
     ) -> tuple[Merged, list[float]]:
-        """Decode and merge whole payloads: (merged delta, weights)."""
+        """Return the weighted mean of whole payloads, which the outer step computes, and the weights."""
         self._candidates.pop(fragment, None)
         return mean(contributions, self._weight, self._plans[fragment])
 
@@ -130,29 +133,40 @@ class Merger:
 
         The contributions' payloads contain only these slices, concatenated.
         """
-        plan, kept, candidates = self._plans[fragment], self._residuals[fragment], dict[int, torch.Tensor]()
+        plan = self._plans[fragment]
         shares = weights_of(contributions, self._weight)
-        if self._codec.is_plain and self._result_codec.is_plain and len(slices) == len(plan.slices):
+        is_lossless = self._codec.is_plain and self._result_codec.is_plain
+        if is_lossless and len(slices) == len(plan.slices):  # the mean is its own encoding
             self._candidates[fragment] = (slot, {})
-            return mean(contributions, self._weight, plan)[0].whole().view(torch.uint8), shares
+            merged, _ = mean(contributions, self._weight, plan)
+            return merged.whole().view(torch.uint8), shares
+
+        # Floating-point sums depend on their order.
+        ordered = sorted(contributions, key=lambda c: c.island)
+        ordered_shares = weights_of(ordered, self._weight)
+        sources = [plan.slices[j] for j in slices]
+        results = [self._result_plans[fragment].slices[j] for j in slices]
+        source_bytes = [source.nbytes for source in sources]
+        result_bytes = [result.nbytes for result in results]
+        received = [contribution.payload.split(source_bytes) for contribution in ordered]
+        encoded = buffer_pool.empty(sum(result_bytes), torch.uint8)
+        buffers = encoded.split(result_bytes)
+
+        kept = self._residuals[fragment]
+        candidates: dict[int, torch.Tensor] = {}
+        pairs = []
+        for place, j in enumerate(slices):
+            result = results[place]
+            if self._error_feedback and result.nbytes:  # a fragment of few units leaves some slices empty
+                candidates[j] = buffer_pool.empty(result.plan.numel)
+            payloads = [parts[place] for parts in received]
+            weighted_mean = Sum(sources[place].plan, payloads, ordered_shares, slice(0, result.plan.numel))
+            to = Destination(result.plan, buffers[place], result.start, candidates.get(j), kept.get(j))
+            pairs.append((weighted_mean, to))
+
         # Number merged fragments after the deltas, so that no noise is reused.
         seed = noise_seed(self._run_id, slot, len(self._plans) + fragment, self._island)
-        results = self._result_plans[fragment].slices
-        encoded = buffer_pool.empty(sum(results[j].nbytes for j in slices), torch.uint8)
-        ordered, pairs = sorted(contributions, key=lambda c: c.island), []
-        there = here = slice(0, 0)
-        for j in slices:
-            source, part = plan.slices[j], results[j]
-            there, here = (
-                slice(there.stop, there.stop + source.nbytes),
-                slice(here.stop, here.stop + part.nbytes),
-            )
-            if self._error_feedback and part.nbytes:  # a fragment of few units leaves some slices empty
-                candidates[j] = buffer_pool.empty(part.plan.numel)
-            payloads, whole = [c.payload[there] for c in ordered], slice(0, part.plan.numel)
-            to = Destination(part.plan, encoded[here], part.start, candidates.get(j), kept.get(j))
-            pairs.append((Sum(source.plan, payloads, weights_of(ordered, self._weight), whole), to))
-        encode_sums(pairs, seed)
+        encode_sums(pairs, seed)  # fuses the decoding, the mean and the encoding of each tile
         self._candidates[fragment] = (slot, candidates)
         return encoded, shares
 

@@ -92,13 +92,13 @@ def mean(
 ) -> tuple[Merged, list[float]]:
     """Weighted mean of the deltas: ((w_0 d_0 + w_1 d_1) + w_2 d_2) + ..., in the order of island ids.
 
-    plan: decodes the payloads. Each product and each sum is rounded to float32. Returns the merged delta (in memory of its
-    own, or that of a spare payload) and the weights.
+    ``plan`` decodes the payloads. Each product and each sum is rounded to float32. Returns the merged delta and the weights.
+    This only sets the sums up: ``state.step_into`` or ``Merged.whole`` runs ``Plan.sum_tile`` on each tile.
     """
     ordered = sorted(contributions, key=lambda c: c.island)
     shares = weights_of(ordered, kind)
+    # A peer's float32 payload is read once, so the mean can overwrite it.
     spare = next((c.payload for c in ordered if c.spare), None) if plan.in_place else None
     delta = buffer_pool.empty(plan.numel, plan.dtype) if spare is None else spare.view(plan.dtype)
-    return Merged(
-        delta, plan.sum_by_pieces([contribution.payload for contribution in ordered], shares, delta)
-    ), shares
+    tiles = plan.sum_by_pieces([contribution.payload for contribution in ordered], shares, delta)
+    return Merged(delta, tiles), shares

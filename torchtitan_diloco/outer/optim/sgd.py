@@ -100,7 +100,7 @@ class OuterSGD(OuterOptimizer):
         old: torch.Tensor | None,
         momentum: torch.Tensor | None,
     ) -> StepNorms | None:
-        """Run ``step`` in one pass. Return None, with nothing changed, if no compiled kernel applies."""
+        """Run ``numba_ops.step_sgd``, which fuses ``step`` and its norms. Return None if that kernel does not apply."""
         loop = ready("step_sgd") if delta.dtype == torch.float32 else None
         if loop is None or old is None or momentum is None:
             return None

@@ -92,11 +92,11 @@ class DiLoCo(StreamingLoop):
         if self.outer is not None:
             state = self.outer.states[index]
 
-            def pseudo_gradient() -> PseudoGradient:
-                """Collect the ranks' shards. ``OutgoingDelta`` calls this on the data path."""
+            def subtract() -> PseudoGradient:
+                """Collect the ranks' shards. ``OutgoingDelta.send`` calls this, and goes on from here."""
                 return PseudoGradient(fragment, state.anchor, local())
 
-            self.offer_delta(flight, pseudo_gradient, **moments)
+            self.offer_delta(flight, subtract, **moments)
         flight.stall_s = time.monotonic() - began
 
     def take_over(self, flight: PendingSync) -> None:
