@@ -143,6 +143,8 @@ class Ours(Island):
 
     def __init__(self, job: Job, clock: Clock) -> None:
         super().__init__(job, clock)
+        import torchft  # noqa: F401 - takes 80 MB, which the stock side has also loaded before it measures
+
         from torchtitan_diloco.config.schema.diloco import (
             CodecConfig,
             IslandConfig,

@@ -20,6 +20,7 @@ from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.reading.run_sources import open_sources
 from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
+from torchtitan_diloco.starting import memory
 
 with gzip.open(resolve("bundled:kjv"), "rt") as bible:
     ENGLISH = bible.read(4000)
@@ -118,11 +119,11 @@ def test_pictures_inside_other_files_get_a_warning(word, is_warned, capsys):
 
 
 @pytest.mark.parametrize(
-    "memory, gpus, lines",
+    "total, gpus, lines",
     [(1e8, "", ["warning"]), (2e9, "", []), (2e9, "0", ["GPUs", "warning"]), (2e10, "0", ["GPUs"])],
 )
-def test_a_model_that_exceeds_this_machine_gets_a_warning(memory, gpus, lines, monkeypatch, capsys):
-    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=memory))
+def test_a_model_that_exceeds_this_machine_gets_a_warning(total, gpus, lines, monkeypatch, capsys):
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=total))
     monkeypatch.delenv("HIP_VISIBLE_DEVICES", raising=False)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", gpus)
     init("--text", "notes.txt", "--model", "base")
@@ -164,6 +165,21 @@ def test_a_tokenizer_for_another_language_gets_a_warning(capsys):
     Path("notes.txt").write_text(KOREAN)
     init("--text", "notes.txt", "--tokenizer", "bundled:bpe2048")
     assert "warning: the tokenizer splits" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("per_fragment, fragments", [(2e7, 1), (3e6, 3), (1e3, 10)])
+def test_a_large_pretrained_model_is_synced_in_fragments(per_fragment, fragments, monkeypatch):
+    monkeypatch.setattr(memory, "PARAMETERS_PER_FRAGMENT", per_fragment)  # the model has 8.7M
+    assert init("--text", "notes.txt", "--model", "base").semi_sync.fragments == fragments
+    assert warnings() == []
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("recipe", SMALL_RECIPES)
+def test_the_chosen_fragments_suit_every_recipe(recipe, monkeypatch):
+    monkeypatch.setattr(memory, "PARAMETERS_PER_FRAGMENT", 1e3)
+    sync = init(recipe, "--text", "notes.txt", "--model", "base").semi_sync
+    assert (sync.fragments > 1) == sync.traits.shared_anchor
 
 
 def test_a_pretrained_model_brings_its_shape_tokenizer_and_rate():
