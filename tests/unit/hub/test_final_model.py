@@ -2,10 +2,11 @@
 
 import json
 import shutil
+from dataclasses import replace
 
 import pytest
 
-from tests.helpers.hub_requests import Clock, a_run, commit
+from tests.helpers.hub_requests import Clock, Talker, a_run, commit
 from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.export.checkpoints import newest
@@ -15,6 +16,7 @@ from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.observe.summary.model import HubState
 from torchtitan_diloco.observe.summary.stored import save_hub_state
+from torchtitan_diloco.outer.budget import Budget
 
 
 def serve(folder, slots=None, interval=8):
@@ -49,6 +51,36 @@ def test_a_restart_adds_the_final_milestone_that_an_earlier_hub_did_not_keep(tmp
     assert "is not the run's final model" in exported(tmp_path).caveat
     serve(tmp_path)
     assert exported(tmp_path).outer["outer"] == final
+
+
+@pytest.mark.parametrize("leaves_before_the_end", [True, False])
+def test_a_higher_budget_that_no_slot_adopts_leaves_with_its_island(tmp_path, leaves_before_the_end):
+    policy = DiskPolicy(save_interval_s=3600.0)
+    store = FileStore(tmp_path, disk=policy)
+    hub = Hub(Timeouts(), store, Clock(), disk=policy)
+    (talker,) = talkers = a_run(hub, 1, **{"training.tokens": 100, "semi_sync.num_islands": 1})
+    header = talker.header
+    talker.header = lambda slot: replace(header(slot), asked=Budget(100).request(talker.state.amendments))
+    commit(hub, talkers, 0)
+    agreed = lambda: replace(hub.run.clock, budget=Budget(100)).amended(hub.run.amendments)
+
+    visitor = Talker(hub, 1)
+    visitor.join(**{"training.tokens": 1000, "semi_sync.num_islands": 1})
+    if leaves_before_the_end:
+        hub.leave(visitor.member, "cancelled")
+    while hub.run.state.slot < agreed().slots:
+        hub.tick()
+        commit(hub, talkers, hub.run.state.slot)
+    if not leaves_before_the_end:
+        hub.tick()
+        assert not hub.run.is_done
+        hub.leave(visitor.member, "cancelled")
+        hub.tick()
+
+    assert hub.run.is_done
+    store.wait_for_save()
+    store.close()
+    assert exported(tmp_path).outer["outer"] == hub.run.state.describe()
 
 
 def test_an_earlier_milestone_comes_with_the_name_of_the_newest(tmp_path):

@@ -15,7 +15,7 @@ from torchtitan_diloco.hub.core.amendment_queue import fitted, require_values
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.barrier import BarrierRounds
 from torchtitan_diloco.hub.core.handshake import Handshake
-from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
+from torchtitan_diloco.hub.core.membership import PRESENT, MemberEntry, Membership, Phase
 from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy
 from torchtitan_diloco.hub.core.recovery import RETURN_S, Recovery
 from torchtitan_diloco.hub.core.rounds import QuorumRounds, Script
@@ -32,7 +32,7 @@ from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, W
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import key_of_state
 from torchtitan_diloco.outer.amendment_requests import needs_upgrade
-from torchtitan_diloco.outer.amendments import NEWER, amended
+from torchtitan_diloco.outer.amendments import NEWER, TOKENS, amended
 from torchtitan_diloco.outer.features import MissingFeature, upgrade_message
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
@@ -110,6 +110,7 @@ class Hub:
         if isinstance(entry, str):
             return Wait(entry).to_json()
         entry.amendable = hello.amendable
+        entry.budget = hello.spec.settings.get(TOKENS, 0)
         try:
             reply = self.handshake.join(entry, hello, self.policy)
         except RequestError as error:
@@ -218,6 +219,10 @@ class Hub:
         for entry in lost:
             self._drop(entry)
         self._advance()
+        if not self.is_recovering:
+            self.run.withdraw_budget(
+                entry.budget for entry in self.membership.all() if entry.phase in PRESENT
+            )
         self._prune()
         # A spool island reads its snapshot from the spool.
         joiners = [entry.member for entry in self.membership.alive(Phase.JOINING) if entry.lease_s is None]

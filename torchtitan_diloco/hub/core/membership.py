@@ -91,6 +91,7 @@ class MemberEntry:
         merged: The fragments that have merged its work since that limit was set.
         has_work: Whether it has trained or restored progress, which a run's last slots wait for.
         amendable: See ``Hello``.
+        budget: The token budget in its file, or 0.
         silence_limit_s: See ``Membership.is_alive``.
     """
 
@@ -119,6 +120,7 @@ class MemberEntry:
     amendable: tuple[str, ...] = ()
     silence_limit_s: float = math.inf
     flows: dict[Direction, Flow] = field(default_factory=lambda: {"upload": Flow(), "download": Flow()})
+    budget: int = 0
 
     @property
     def progress(self) -> int:

@@ -1,6 +1,6 @@
 """The hub's copy of a run: its spec, its outer state and its slots, and their way to the disk."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -20,6 +20,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.amendments import TOKENS, Amendment
+from torchtitan_diloco.outer.budget import highest_budget
 from torchtitan_diloco.outer.identity import as_settings, identity_in
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.outcome import NOT_FINITE
@@ -146,6 +147,20 @@ class HubRun:
         assert self.spec is not None
         if spec.budget and self.state and spec.budget.request(self.state.amendments):
             self.spec = replace(self.spec, settings={**self.spec.settings, TOKENS: spec.budget.tokens})
+
+    def withdraw_budget(self, offered: Iterable[int]) -> None:
+        """Forget a higher budget that no slot has adopted, unless it is among those ``offered`` by the present islands.
+
+        The run would otherwise never count as finished, and keep no final milestone.
+        """
+        if self.spec is None or self.spec.budget is None or not self.spec.budget.request(self.amendments):
+            return
+        adopted = highest_budget(self.amendments)
+        tokens = max([adopted, *offered])
+        if adopted and tokens < self.spec.budget.tokens:
+            self.spec = replace(self.spec, settings={**self.spec.settings, TOKENS: tokens})
+            if self.is_done:
+                self.save()
 
     def offer_identity(self, spec: RunSpec) -> None:
         """Take the model's identity from a joining island if the run has none, as after an upgrade."""
