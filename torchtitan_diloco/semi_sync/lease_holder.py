@@ -111,7 +111,7 @@ class LeaseHolder:
         an earlier epoch are free again, which no slot grants to an island that has enough.
         """
         surplus: set[str] = set()
-        if self._term == self._longest:
+        if self._term >= self._longest:
             return surplus
         free_epoch = pool.first_free(self.masks[source]) // pool.layout.samples
         stock = 0
@@ -135,14 +135,20 @@ class LeaseHolder:
             in_flight: The positions of deltas that may yet be merged. Their leases cannot be read again.
             skipped: The ends of samples that must not be read again.
         """
-        turn = (outer.leases or Leases()).turn
+        table = outer.leases or Leases()
+        turn = table.turn
         leases = self._own(outer)
         in_flight = self._pending(outer, in_flight)
         self._restarts += 1  # gives new claims other names than the discarded ones
         # A rollback or a fork may have moved the turn back.
         self._given_up = {name: min(turn, since) for name, since in self._given_up.items()}
+        # An island without a checkpoint has yet to learn that the terms are short, but the table shows it.
+        latest = max(
+            (lease.expires for pool in table.pools.values() for lease in pool.leases.values()), default=0
+        )
+        term = min(self._term, latest + 1 - turn)
         # A lease that is about to expire might do so before the island's first header arrives.
-        expiring = [name for name, lease in leases.items() if lease.expires - turn < self._term // 2]
+        expiring = [name for name, lease in leases.items() if lease.expires - turn < term // 2]
         self._given_up |= dict.fromkeys([*in_flight, *expiring], turn)
         self.committed = {}
         read = {name: min(end, leases[name].size) for name, end in skipped.items() if name in leases}
@@ -214,7 +220,7 @@ class LeaseHolder:
 
     def _epoch(self, layout: Layout, lease: LeaseName, position: int) -> int:
         """Return the epoch of a lease's next sample, so that one which has passed an epoch's end waits for the others."""
-        if self._term == self._longest:
+        if self._term >= self._longest:
             return 0
         return (layout.after(lease.mask, lease.begin, position + 1) - 1) // layout.samples
 
