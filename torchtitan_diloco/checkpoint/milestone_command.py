@@ -112,6 +112,7 @@ class MilestoneCommand:
 
     def finish(self, should_stop: Callable[[], object]) -> None:
         """Wait for the commands of the remaining milestones, until ``should_stop``. No later job would run them."""
+        logger.info("waiting for %s to end; its output is in %s", SETTING, self._folder / LOG)
         self._is_finishing.set()
         while self._thread.is_alive() and not should_stop():
             time.sleep(0.1)
@@ -173,9 +174,12 @@ class MilestoneCommand:
             with open(self._folder / LOG, "ab", buffering=0) as log:
                 log.write(f"---- step {milestone.step}, {time.strftime('%F %T')}\n".encode())
                 environment = self._environment | variables
-                return run_command(
+                problem = run_command(
                     self._config.command, environment, timeout, output=log, on_start=self._started
                 )
+                with suppress(OSError):  # a full disk does not change the command's result
+                    log.write(f"---- the command {problem or 'succeeded'}\n".encode())
+                return problem
         except OSError as error:
             return f"cannot be started ({error.strerror})"
         finally:

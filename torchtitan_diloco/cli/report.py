@@ -50,7 +50,7 @@ class Report(SourceOptions):
     output: Annotated[Path, shown_as_output("FILE")] = Path("report.html")
     """The HTML file to write."""
     csv: Annotated[Path | None, shown("NAME.csv", "no CSV files")] = None
-    """Also write the summary to this file, with NAME-curves.csv and NAME-faults.csv beside it."""
+    """Also write the summary to this file, with NAME-curves.csv, NAME-faults.csv and NAME-node-hours.csv beside it."""
     target_loss: Annotated[float | None, shown("LOSS", "the lowest that all runs reach")] = None
     """The loss for which the report gives each run's "time to target"."""
 
