@@ -70,7 +70,7 @@ class DataPath:
         tensors: IslandParameters | None = None,
     ) -> None:
         """Set a fragment to ``alpha * local + (1 - alpha) * flat``."""
-        (tensors or self.parameters).load(fragment, self.fetch(fragment, flat), alpha)
+        (tensors or self.parameters).scatter(fragment, flat, alpha)
 
 
 class BackgroundDataPath(DataPath):
@@ -134,6 +134,15 @@ class BackgroundDataPath(DataPath):
             future = self._prefetched.pop(flat, None)
             key = self._pool.detach(future.result() if future else self._distribute(fragment, flat))
         return dict(self._pool.pop(group.broadcast(key)))
+
+    def load(
+        self,
+        fragment: Fragment,
+        flat: torch.Tensor | None,
+        alpha: float = 0.0,
+        tensors: IslandParameters | None = None,
+    ) -> None:
+        (tensors or self.parameters).load(fragment, self.fetch(fragment, flat), alpha)
 
     def _gather(self, fragment: Fragment, key: int) -> Concatenated:
         parts = self._parts[fragment.index]

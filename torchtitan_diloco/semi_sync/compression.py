@@ -71,7 +71,7 @@ class Compressor:
     def encode(self, fragment: int, slot: int, delta: Values, **moments: torch.Tensor) -> torch.Tensor:
         """Encode a float32 delta, which may be overwritten, and the slot's moments as a uint8 payload.
 
-        Without error feedback, this fuses the subtraction with the encoding: the codec has ``PseudoGradient.read`` compute
+        A lossy codec without error feedback fuses the subtraction with the encoding: it has ``PseudoGradient.read`` compute
         one tile at a time, so no float32 copy of the delta is made.
         """
         if self._codec.is_plain and not self._feedback:

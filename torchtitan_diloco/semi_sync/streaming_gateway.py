@@ -49,7 +49,7 @@ class OutgoingDelta:
     the training thread reads only once ``flight.offered`` is done.
 
     Attributes:
-        subtract: Collects the ranks' shards, and returns the anchor minus those. ``DiLoCo.send`` defines it.
+        subtract: Collects the ranks' shards, and sets up the anchor minus those. ``DiLoCo.send`` defines it.
         moments: Collect the ranks' shards of the optimizer moments.
         outer_step: Computes the new anchor from the merged delta. The transport holds it until the slot ends, so it must
             not refer to the delta's buffers.
@@ -69,18 +69,16 @@ class OutgoingDelta:
         flight = self.flight
         index = flight.fragment
 
-        # 1. Subtract. The other ranks send their shards in any case, so the gateway receives even a withheld delta.
-        delta = self.subtract()
-        moments = {name: gathered(gather) for name, gather in self.moments.items()}
-
-        # 2. Encode.
         if flight.withheld:
-            payload = self.wire.blank(index, flight.slot)
-            flight.report = self.guard.report(index, 0.0, 0, self.header.version, [self.anchor])
+            payload = self._withhold()
         else:
+            # 1. Set up the subtraction, which the encoder runs tile by tile in ``PseudoGradient.read``.
+            delta = self.subtract()
+            moments = {name: gathered(gather) for name, gather in self.moments.items()}
             delta.finite &= all(all(map_parts(is_finite, moment)) for moment in moments.values())
+
+            # 2. Encode. Only then are the delta's norm and finiteness known.
             payload = self.wire.encode(index, flight.slot, delta, **moments)
-            # The encoder has run the subtraction, so the delta's norm and finiteness are known only now.
             flight.finite = delta.finite
             norm = math.sqrt(delta.square)
             flight.report = self.guard.report(
@@ -88,11 +86,20 @@ class OutgoingDelta:
             )
             if not delta.finite:
                 payload = self.wire.blank(index, flight.slot)
-        del delta, moments  # the merge can then reuse their buffers
+            del delta, moments  # the merge can then reuse their buffers
 
-        # 3. Exchange, 4. merge and 5. step. Over gloo, ``SlotProtocol.bulk_done`` takes the last two.
+        # 3. Exchange, 4. merge and 5. step. Over gloo, ``SlotExchange.offer`` leads to ``SlotProtocol.bulk_done``.
         header = replace(self.header, finite=self.header.finite and flight.finite, guard=flight.report)
         self.transport.offer(header, payload, self.outer_step)
+
+    def _withhold(self) -> torch.Tensor:
+        flight = self.flight
+        # The other ranks send their shards in any case, so the gateway has to receive them.
+        self.subtract()
+        for gather in self.moments.values():
+            gather()
+        flight.report = self.guard.report(flight.fragment, 0.0, 0, self.header.version, [self.anchor])
+        return self.wire.blank(flight.fragment, flight.slot)
 
 
 class StreamingGateway:

@@ -10,7 +10,7 @@ from tests.golden.memory_run import MemoryRun
 from tests.golden.turns import Stuck
 from tests.helpers.codec_forms import by_torch
 from tests.helpers.mutations import Fault, plant
-from torchtitan_diloco.island import data_path, parameters
+from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, shares, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
 from torchtitan_diloco.outer.optim import lr_schedule, sgd
@@ -113,7 +113,7 @@ FAULTS = [
     Fault("alpha swapped", parameters, "* alpha + values * (1.0 - alpha)", "* (1.0 - alpha) + values * alpha", QUARTER),
     Fault("alpha as one rounding", parameters, "values = held.float() * alpha + values * (1.0 - alpha)",
           "values = torch.lerp(values, held.float(), alpha)", QUARTER),
-    Fault("alpha left out", data_path, "fetch(fragment, flat), alpha)", "fetch(fragment, flat))", QUARTER),
+    Fault("alpha left out", parameters, "distribute(fragment, flat), alpha)", "distribute(fragment, flat))", QUARTER),
     Fault("rows of another range", parameters, "part.relative_to(box)",
           "part.relative_to(part)", STREAMING),
 ]  # fmt: skip

@@ -3,7 +3,7 @@
 A transport feeds it events (offers, messages, epochs, transfer results, ticks) and executes the returned effects. The same
 code runs over real sockets and in the in-memory harness.
 
-An *attempt* is (slot, epoch). It commits on an island when every participant has confirmed the same digest. After
+An *attempt* is (slot, epoch). It commits when every participant has confirmed a digest; the lowest island's counts. After
 confirming, an island cannot abort on its own, because peers may have seen all confirmations. If a participant is lost, the
 lowest survivor queries the others and decides: committed if all of them have confirmed, and otherwise aborted. The lost
 island can have committed only in the first case, so its history never conflicts with theirs. Before confirming, an island
@@ -96,7 +96,7 @@ class SlotProtocol:
     def bulk_done(self, attempt: tuple[int, str], payloads: dict[int, torch.Tensor]) -> list[Effect]:
         """Merge the payloads that have arrived, take the outer step, and confirm its digest to the other islands.
 
-        With more than a few islands, each merges only its own slices first, and a second transfer gathers those.
+        With more than four islands, each merges only its own slices first, and a second transfer gathers those.
 
         Args:
             payloads: Parts by island, including this island's own. All the others are consumed.
@@ -106,7 +106,9 @@ class SlotProtocol:
             return []
         fragment = offer.header.fragment
         if offer.division is None:
-            merged, weights = self.merge(fragment, self._contributions(offer, payloads))
+            merged, weights = self.merge(
+                fragment, self._contributions(offer, payloads)
+            )  # ``Merger.__call__``
         elif offer.stage == "slices":
             mine = offer.division.of(self.me.island)
             part, weights = self.merge.own(fragment, offer.slot, mine, self._contributions(offer, payloads))

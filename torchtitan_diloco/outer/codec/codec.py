@@ -327,8 +327,9 @@ class Plan:
     ) -> LazyTiles:
         """Compute ``weighted_sum`` lazily, yielding each range of ``out`` when it is complete. See also ``sum_tile``."""
         self._check_all(buffers, out)
-        fill = lambda here: self.sum_tile(here, buffers, shares, out[here])
-        return LazyTiles((here, partial(fill, here)) for here in self.tiles())
+        return LazyTiles(
+            (here, partial(self.sum_tile, here, buffers, shares, out[here])) for here in self.tiles()
+        )
 
     def sum_tile(
         self, here: slice, buffers: Sequence[torch.Tensor], shares: Sequence[float] | None, out: torch.Tensor

@@ -114,7 +114,7 @@ class Merger:
     def __call__(
         self, fragment: int, contributions: Sequence[Contribution], slot: int | None = None
     ) -> tuple[Merged, list[float]]:
-        """Return the weighted mean of whole payloads, which the outer step computes, and the weights."""
+        """Set up the weighted mean of whole payloads, which the outer step computes. Return it and the weights."""
         self._candidates.pop(fragment, None)
         return mean(contributions, self._weight, self._plans[fragment])
 
