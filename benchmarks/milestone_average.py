@@ -8,10 +8,11 @@ six of 50 milestones. `memory` exports milestones of Llama 3's flavor 1B, and re
 """
 
 import argparse
-import os
+import re
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -85,21 +86,24 @@ def memory_table(folder: Path) -> Iterator[str]:
     parameters, fragment_bytes = write_milestones(folder)
     print(f"{parameters:,} parameters; the largest fragment has {fragment_bytes / 1e9:.2f} GB")
     yield from header("Milestones", "Peak memory")
-    for options in ([], ["--average", "2"], ["--average", str(MILESTONES)]):
-        command = [
-            "export",
-            str(folder),
-            "--output",
-            str(folder / "model"),
-            "--format",
-            "safetensors",
-            *options,
-        ]
-        process = subprocess.Popen([sys.executable, "-m", "torchtitan_diloco", *command], stdout=sys.stderr)
-        _, status, usage = os.wait4(process.pid, 0)
-        assert status == 0
-        shutil.rmtree(folder / "model")
-        yield row(options[-1] if options else 1, f"{usage.ru_maxrss * 1024 / 1e9:.2f} GB")
+    for options in ([], ["--average", str(MILESTONES)]):
+        output = folder / "model"
+        peak = peak_of("export", str(folder), "--output", str(output), "--format", "safetensors", *options)
+        shutil.rmtree(output)
+        yield row(options[-1] if options else 1, f"{peak / 1e9:.2f} GB")
+
+
+def peak_of(*words: str) -> int:
+    """Run a command of the package, and return its peak resident bytes. ``ru_maxrss`` would include this process's peak."""
+    process = subprocess.Popen([sys.executable, "-m", "torchtitan_diloco", *words], stdout=sys.stderr)
+    peak = 0
+    while process.poll() is None:
+        status = Path(f"/proc/{process.pid}/status").read_text()
+        if found := re.search(r"VmHWM:\s*(\d+) kB", status):
+            peak = 1024 * int(found[1])
+        time.sleep(0.05)
+    assert process.returncode == 0
+    return peak
 
 
 def write_milestones(folder: Path) -> tuple[int, int]:

@@ -32,6 +32,7 @@ OPERATED_REGRESSIONS = (
     6179,  # samples of the first epoch are free again while the only island has enough of the second
     7071,  # a spool still holds the join of an earlier run, whose higher budget no slot adopts
     7115,  # a purged site takes its shortened leases for ones that are about to expire
+    8148,  # a spool's late report shows that two deltas were dropped, which status had taken for merged
 )
 
 

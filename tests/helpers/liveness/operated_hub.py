@@ -239,13 +239,19 @@ class OperatedSearch(Operator, Search):
         shown = {
             (who, key): row[key] or 0
             for who, row in rows.items()
-            for key in ("tokens_trained", "tokens_merged")
+            for key in ("tokens_trained", "tokens_merged", "tokens_lost")
         }
         # The run's count is the hub's own, unless that is further ahead of the reports than their pending work.
         unreported = sum((SPOOL_S + site.link.round_trip_s) / site.step_s for site in self.sites)
         for (who, key), before in self.shown.items() if self.is_purged else ():
             now = shown.get((who, key), 0)
             slack = unreported if (who, key) == ("the run", "tokens_merged") else 1  # accounts are rounded
+            if key == "tokens_lost":  # a checkpoint can bring lost work back
+                continue
+            if key == "tokens_merged" and who != "the run":
+                # Between two reports, status assumes that an island's merges are those of its last reported deltas.
+                # The next report moves the ones that the hub has dropped to the lost tokens.
+                slack += max(0, shown.get((who, "tokens_lost"), 0) - self.shown[who, "tokens_lost"])
             assert now >= before - slack, f"the {key} of {who} have fallen from {before} to {now}"
         self.shown = shown
 
