@@ -42,7 +42,7 @@ def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M", help="as for `init`")
     options = parser.parse_args(argv)
-    lines = header("Fragments", "Peak memory", "Final held-out loss")
+    print(*header("Fragments", "Peak memory", "Final held-out loss"), sep="\n")
     with TemporaryDirectory() as scratch:
         folder = Path(scratch)
         peak_of(folder, "init", "--text", "bundled:kjv", "--model", options.model, "-o", "notes.toml")
@@ -52,9 +52,8 @@ def main(argv: Sequence[str]) -> None:
             run = folder / "outputs" / "notes"
             events = EventTail(run / "island-0" / "events.jsonl").read()
             losses = [event["loss"] for event in events if event["event"] == "validation"]
-            lines.append(row(fragments, f"{peak / 1e9:.1f} GB", f"{losses[-1]:.3f}"))
+            print(row(fragments, f"{peak / 1e9:.1f} GB", f"{losses[-1]:.3f}"), flush=True)
             shutil.rmtree(run)
-    print("\n".join(lines))
 
 
 if __name__ == "__main__":
