@@ -148,9 +148,9 @@ class Merger:
         results = [self._result_plans[fragment].slices[j] for j in slices]
         source_bytes = [source.nbytes for source in sources]
         result_bytes = [result.nbytes for result in results]
-        received = [contribution.payload.split(source_bytes) for contribution in ordered]
+        received = [torch.split(contribution.payload, source_bytes) for contribution in ordered]
         encoded = buffer_pool.empty(sum(result_bytes), torch.uint8)
-        buffers = encoded.split(result_bytes)
+        buffers = torch.split(encoded, result_bytes)
 
         kept = self._residuals[fragment]
         candidates: dict[int, torch.Tensor] = {}
