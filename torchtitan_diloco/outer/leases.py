@@ -157,14 +157,10 @@ class Pool:
         taken = sum(map(self.layout.size, self.free.missing(Block(self.layout.everything, 0))))
         return taken - sum(lease.size - lease.done for lease in self.leases.values())
 
-    def first_free(self, mask: int) -> int:
-        """Return the place of the lowest free sample in these shards."""
-        return self.free.first(self.layout, mask, 1)[-1].end - 1
-
     def rest_of_epoch(self, mask: int) -> tuple[int, int]:
         """Return the first epoch with uncommitted samples in these shards, and the number of its free samples there."""
         layout = self.layout
-        places = [self.first_free(mask)]
+        places = [self.free.first(layout, mask, 1)[-1].end - 1]
         for name, lease in self.leases.items():
             about = parse_name(name)
             if about.mask & mask and lease.done < lease.size:

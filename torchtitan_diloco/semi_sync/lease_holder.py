@@ -1,6 +1,7 @@
 """One island's side of elastic data: which leases it reads, what it claims, and what its headers ask for."""
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -90,7 +91,7 @@ class LeaseHolder:
     def request(self, outer: OuterState, spans: Spans, per_term: Mapping[str, float]) -> Request:
         """Ask for ``per_term`` samples of each source, and keep the leases that have samples left and are wanted."""
         table = outer.leases or Leases()
-        surplus = set().union(*(self._surplus(source, pool) for source, pool in self.pools(outer).items()))
+        surplus = self._surplus(self._own(outer))
         keep = []
         for name, (position, stop) in spans.items():
             is_unread_claim = not position and name not in table.positions
@@ -104,28 +105,21 @@ class LeaseHolder:
             sources={name: [*self._layouts[name], math.ceil(count)] for name, count in per_term.items()},
         )
 
-    def _surplus(self, source: str, pool: Pool) -> set[str]:
-        """Return the grants that the island should trade for others, once its term is shortened.
-
-        It would not finish some in time, as after a much faster island has joined. Others repeat text while samples of
-        an earlier epoch are free again, which no slot grants to an island that has enough.
-        """
+    def _surplus(self, leases: Mapping[str, Lease]) -> set[str]:
+        """Return the island's grants that it would not finish in time, as after a much faster island has joined."""
         surplus: set[str] = set()
-        if self._term >= self._longest:
-            return surplus
-        free_epoch = pool.first_free(self.masks[source]) // pool.layout.samples
-        stock = 0
-        for name in sorted(pool.leases, key=lambda name: parse_name(name).begin):
+        stock: Counter[str] = Counter()
+        for name in (
+            sorted(leases, key=lambda name: parse_name(name).begin) if self._term < self._longest else ()
+        ):
             about = parse_name(name)
-            lease = pool.leases[name]
+            unread = leases[name].size - leases[name].done
             if about.island != self._island or about.claim is not None or name in self._given_up:
                 continue
-            unread = lease.size - lease.done
-            is_ahead = self._epoch(pool.layout, about, lease.done) > free_epoch
-            if is_ahead or stock + unread > SURPLUS * lease.wanted:
+            if stock[about.source] + unread > SURPLUS * leases[name].wanted:
                 surplus.add(name)
             else:
-                stock += unread
+                stock[about.source] += unread
         return surplus
 
     def restart(self, outer: OuterState, in_flight: Positions, skipped: Positions) -> Spans:
@@ -146,7 +140,8 @@ class LeaseHolder:
         latest = max(
             (lease.expires for pool in table.pools.values() for lease in pool.leases.values()), default=0
         )
-        term = min(self._term, latest + 1 - turn)
+        is_first_restart = self._restarts == 1
+        term = min(self._term, latest + 1 - turn) if is_first_restart else self._term
         # A lease that is about to expire might do so before the island's first header arrives.
         expiring = [name for name, lease in leases.items() if lease.expires - turn < term // 2]
         self._given_up |= dict.fromkeys([*in_flight, *expiring], turn)
@@ -189,7 +184,7 @@ class LeaseHolder:
         for name, position in avoid.items():
             if parse_name(name).source == source:
                 free -= pool.unleased(name, position)
-        spare = self._surplus(source, pool) | {
+        spare = self._surplus(pool.leases) | {
             name for name, about in names.items() if about.claim is not None
         }
         epochs = {name: self._epoch(pool.layout, about, read.get(name, 0)) for name, about in names.items()}
@@ -220,7 +215,7 @@ class LeaseHolder:
 
     def _epoch(self, layout: Layout, lease: LeaseName, position: int) -> int:
         """Return the epoch of a lease's next sample, so that one which has passed an epoch's end waits for the others."""
-        if self._term >= self._longest:
+        if self._term == self._longest:
             return 0
         return (layout.after(lease.mask, lease.begin, position + 1) - 1) // layout.samples
 

@@ -29,7 +29,7 @@ OPERATED_REGRESSIONS = (
     0,  # the purged log is the only one that has seen a queued island's deltas merged
     5034,  # results follow a state download, and only the purged ledger has the slots before them
     6044,  # two sites are purged, and only one's lost log has seen the other's last delta merged
-    6179,  # samples of the first epoch are free again while the only island has enough of the second
+    6179,  # a site is purged twice, shortly before the end of the first epoch
     7071,  # a spool still holds the join of an earlier run, whose higher budget no slot adopts
     7115,  # a purged site takes its shortened leases for ones that are about to expire
     8148,  # a spool's late report shows that two deltas were dropped, which status had taken for merged
