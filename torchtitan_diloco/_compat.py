@@ -231,7 +231,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "outer.quorum": ("net.hub_messages",),
     "outer.shares": ("outer.data_assignment",),
     "outer.slices": ("outer.merge.slices",),
-    "outer.state": ("outer.description", "outer.kernels.tiles", "outer.optim.adamw", "outer.optim.base"),
+    "outer.state": ("outer.description", "outer.kernels.tiles", "outer.optim.adamw"),
     "outer.stream": ("outer.safetensors_io",),
     "outer.values": ("outer.kernels.flat_view",),
     "preflight.dial": ("preflight.connections",),

@@ -4,7 +4,6 @@ What it leaves behind has the layout of a real run folder, so one comparison rea
 """
 
 import json
-import tempfile
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -18,12 +17,12 @@ from safetensors.torch import save_file
 from torch import nn
 from torch.distributed.tensor import DTensor
 
+from harness.settings import run_config
 from tests.golden.codec_reference import Wire
 from tests.golden.compare import Paces
 from tests.golden.reference import EDITION_2, Outer
 from tests.helpers.timeouts import until
 from torchtitan_diloco.checkpoint.outer import write_outer
-from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
@@ -145,23 +144,23 @@ class Edition2:
 
     def config(self, plan: Plan, islands: int) -> SemiSyncConfig:
         sync_every, steps = self.run
-        lines = [
-            "job.edition = 2",
-            'model.name = "llama3"',
-            f"training.steps = {steps}",
-            f"training.tokens = {self.budget}" if self.budget else "",
-            f'transport.kind = "{self.transport}"',
-            'transport.urls = ["http://127.0.0.1:1"]' if self.transport == "hub" else "",
-            f"semi_sync.num_islands = {islands}",
-            'semi_sync.found = "wait_all"',  # the comparison follows every island from the first slot
-            f"semi_sync.sync_every = {sync_every}",
-            f"semi_sync.fragments = {self.fragments}",
-            f"semi_sync.overlap = {self.overlap}",
-            f"semi_sync.mix_alpha = {self.alpha}",
-        ]
-        with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
-            print(*lines, sep="\n", file=file, flush=True)
-            return load_config(file.name).config.semi_sync
+        settings = {
+            "job.edition": 2,
+            "model.name": "llama3",
+            "training.steps": steps,
+            "transport.kind": self.transport,
+            "semi_sync.num_islands": islands,
+            "semi_sync.found": "wait_all",  # the comparison follows every island from the first slot
+            "semi_sync.sync_every": sync_every,
+            "semi_sync.fragments": self.fragments,
+            "semi_sync.overlap": self.overlap,
+            "semi_sync.mix_alpha": self.alpha,
+        }
+        if self.budget:
+            settings["training.tokens"] = self.budget
+        if self.transport == "hub":
+            settings["transport.urls"] = ["http://127.0.0.1:1"]
+        return run_config(settings).semi_sync
 
     def outer(self, run: str = "golden", islands: int = 1, slots: int = 0) -> Outer:
         return replace(

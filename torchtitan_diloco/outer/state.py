@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -284,14 +285,8 @@ class OuterState:
     def outer_step(self, fragment: int, slot: int) -> OuterStep:
         """Return a slot's outer step, bound to the fragment's current state. ``step_into`` computes that step."""
         state = self.states[fragment]
-        storage = self.storage
         optimizer = self.optimizer.at(slot, self.amendments, state.tokens).on(self.fragments[fragment])
-
-        def step(merged: Merged) -> OuterStepResult:
-            # The adaptive step's rate and momentum depend on the weights, which only the merge knows.
-            return storage.outer_step(optimizer.adapted(merged.heaviest), state, merged)
-
-        return step
+        return partial(_adapted_step, self.storage, optimizer, state)
 
     def commit(
         self,
@@ -491,6 +486,13 @@ class OuterState:
             return {name: tensors[f"{name}.{i}"] for name in names}
         except KeyError as error:
             raise ValueError(f"tensor {error} is missing") from None
+
+
+def _adapted_step(
+    storage: StateStorage, optimizer: OuterOptimizer, state: FragmentState, merged: Merged
+) -> OuterStepResult:
+    # The adaptive step's rate and momentum depend on the weights, which only the merge knows.
+    return storage.outer_step(optimizer.adapted(merged.heaviest), state, merged)
 
 
 def step_into(

@@ -136,12 +136,11 @@ class LeaseHolder:
         self._restarts += 1  # gives new claims other names than the discarded ones
         # A rollback or a fork may have moved the turn back.
         self._given_up = {name: min(turn, since) for name, since in self._given_up.items()}
-        # An island without a checkpoint has yet to learn that the terms are short, but the table shows it.
-        latest = max(
-            (lease.expires for pool in table.pools.values() for lease in pool.leases.values()), default=0
-        )
-        is_first_restart = self._restarts == 1
-        term = min(self._term, latest + 1 - turn) if is_first_restart else self._term
+        term = self._term
+        if self._restarts == 1:
+            # An island without a checkpoint has yet to learn that the terms are short, but the table shows it.
+            expiries = (lease.expires for pool in table.pools.values() for lease in pool.leases.values())
+            term = min(term, max(expiries, default=0) + 1 - turn)
         # A lease that is about to expire might do so before the island's first header arrives.
         expiring = [name for name, lease in leases.items() if lease.expires - turn < term // 2]
         self._given_up |= dict.fromkeys([*in_flight, *expiring], turn)

@@ -81,9 +81,9 @@ FAULTS = [
     Fault("order of the tensors", fragments, "in sorted(rows, key=lambda r: (r[0].name, r[1])):", "in rows:", PLAIN),
     # What only shows with several fragments, overlap and mixing.
     Fault("momentum of another fragment", state,
-          "storage = self.storage\n",
-          "storage = self.storage; state = replace(state, momentum=None if "
-          "(m := self.states[fragment - 1].momentum) is None else m.repeat(9)[: self.fragments[fragment].numel])\n",
+          "self.storage, optimizer, state)",
+          "self.storage, optimizer, replace(state, momentum=None if "
+          "(m := self.states[fragment - 1].momentum) is None else m.repeat(9)[: self.fragments[fragment].numel]))",
           STREAMING),
     Fault("lineage of another fragment", state, "link(old.lineage, slot", "link(self.states[0].lineage, slot", STREAMING),
     Fault("fragments in another order", slots, "return slot % self.fragments",

@@ -106,9 +106,8 @@ class SlotProtocol:
             return []
         fragment = offer.header.fragment
         if offer.division is None:
-            merged, weights = self.merge(
-                fragment, self._contributions(offer, payloads)
-            )  # ``Merger.__call__``
+            # For the weighted mean, this calls ``Merger.__call__``.
+            merged, weights = self.merge(fragment, self._contributions(offer, payloads))
         elif offer.stage == "slices":
             mine = offer.division.of(self.me.island)
             part, weights = self.merge.own(fragment, offer.slot, mine, self._contributions(offer, payloads))

@@ -15,7 +15,7 @@ from torchtitan_diloco.hub.core.amendment_queue import fitted, require_values
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.barrier import BarrierRounds
 from torchtitan_diloco.hub.core.handshake import Handshake
-from torchtitan_diloco.hub.core.membership import PRESENT, MemberEntry, Membership, Phase
+from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
 from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy
 from torchtitan_diloco.hub.core.recovery import RETURN_S, Recovery
 from torchtitan_diloco.hub.core.rounds import QuorumRounds, Script
@@ -220,9 +220,7 @@ class Hub:
             self._drop(entry)
         self._advance()
         if not self.is_recovering:
-            self.run.withdraw_budget(
-                entry.budget for entry in self.membership.all() if entry.phase in PRESENT
-            )
+            self.run.withdraw_budget(entry.budget for entry in self.membership.present())
         self._prune()
         # A spool island reads its snapshot from the spool.
         joiners = [entry.member for entry in self.membership.alive(Phase.JOINING) if entry.lease_s is None]
@@ -327,8 +325,8 @@ class Hub:
 
     def _why_too_old(self, keys: Iterable[str]) -> str:
         for key in NEWER.keys() & keys:
-            for entry in self.membership.all():
-                if self.membership.holder(entry.member.island) is entry and key not in entry.amendable:
+            for entry in self.membership.present():
+                if key not in entry.amendable:
                     return needs_upgrade(key, f"island {entry.member.island}")
         return ""
 

@@ -325,6 +325,10 @@ class Membership:
         """List the entries of all islands that ever joined, by island id."""
         return list(self._entries.values())
 
+    def present(self) -> list[MemberEntry]:
+        """List the entries of the islands that are joining or are members, by island id."""
+        return [entry for entry in self.all() if entry.phase in PRESENT]
+
     def of(self, phase: Phase) -> list[MemberEntry]:
         """List the entries in ``phase``, by island id."""
         return [entry for entry in self.all() if entry.phase is phase]

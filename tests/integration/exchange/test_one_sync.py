@@ -8,23 +8,17 @@ from pathlib import Path
 import pytest
 import torch
 from torch import nn
-from torchft.coordination import LighthouseServer
 
 import torchtitan_diloco
 from tests.helpers.methods import method_of
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.config.schema.diloco import (
-    IslandConfig,
-    LighthouseConfig,
-    SemiSyncConfig,
-    TransportConfig,
-)
+from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig, TransportConfig
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 
 pytestmark = pytest.mark.ci
 
 PACKAGE = Path(torchtitan_diloco.__file__).parent
-REPO = Path(__file__).parents[2]
+REPO = Path(__file__).parents[3]
 SECTION = (REPO / "docs/architecture.md").read_text().split("## One sync")[1].split("\n## ")[0]
 
 
@@ -33,7 +27,7 @@ def documented_calls():
     return [(thread, file, name) for thread, file, names in rows for name in re.findall(r"`(\S+)`", names)]
 
 
-def calls_of_one_sync(folder):
+def calls_of_one_sync(folder, lighthouse):
     """Return (thread, file, function) for each call within the package, of two islands that sync once."""
     calls = []
 
@@ -43,8 +37,6 @@ def calls_of_one_sync(folder):
             thread = threading.current_thread().name
             calls.append((thread, code.co_filename.removeprefix(f"{PACKAGE}/"), code.co_qualname))
 
-    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=1000, quorum_tick_ms=20)
-    lighthouse = LighthouseConfig(address=f"http://127.0.0.1:{server.address().rsplit(':', 1)[1]}")
     joined = threading.Barrier(2, action=calls.clear, timeout=HANG_S)
     synced = threading.Barrier(2, timeout=HANG_S)
     versions = []
@@ -77,15 +69,14 @@ def calls_of_one_sync(folder):
             thread.join(HANG_S)
     finally:
         threading.setprofile(None)
-        server.shutdown()
     assert versions == [1, 1]
     return calls
 
 
-def test_a_real_sync_calls_the_functions_of_the_table_in_its_order_and_threads(tmp_path):
+def test_a_real_sync_calls_the_functions_of_the_table_in_its_order_and_threads(tmp_path, patient_lighthouse):
     documented = documented_calls()
     assert len(documented) > 15
-    first_calls = dict.fromkeys(calls_of_one_sync(tmp_path))
+    first_calls = dict.fromkeys(calls_of_one_sync(tmp_path, patient_lighthouse))
     assert [call for call in first_calls if call in documented] == documented
 
 
