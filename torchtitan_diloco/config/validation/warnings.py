@@ -11,7 +11,7 @@ from torchtitan_diloco.config.validation.codec import codec_notes
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT
 from torchtitan_diloco.config.validation.held_out import held_out_warnings
-from torchtitan_diloco.config.validation.lighthouse import membership_notes
+from torchtitan_diloco.config.validation.lighthouse import membership_notes, quorum_notes
 from torchtitan_diloco.config.validation.merging import merging_notes
 from torchtitan_diloco.config.validation.tuning import tuning_notes
 from torchtitan_diloco.errors import Finding
@@ -258,6 +258,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
             )
         )
     found += membership_notes(c)
+    found += quorum_notes(c, origins)
     if c.checkpoint.enable and 0 < c.milestones.interval < c.checkpoint.interval:
         found.append(
             Finding(

@@ -45,6 +45,30 @@ def test_every_site_knows_which_island_has_the_initial_weights(tmp_path, flags):
     assert load_config(file, ["--checkpoint.initial_load_path", "weights"]).weights_at == (0, 1)
 
 
+@pytest.mark.parametrize(
+    "flags, timeout",
+    [
+        ("", "join_timeout_s (1 s)"),
+        ("--lighthouse.join_timeout_s 2", "join_timeout_s (2 s)"),
+        ("--lighthouse.join_timeout_s 3", None),
+        ("--lighthouse.address http://host:1", None),
+        ("--lighthouse.address http://host:1 --lighthouse.join_timeout_s 1", "join_timeout_s (1 s)"),
+        (
+            "--lighthouse.address http://host:1 --lighthouse.heartbeat_timeout_s 2",
+            "heartbeat_timeout_s (2 s)",
+        ),
+        ("--transport.kind hub", None),
+        ("--semi_sync.method sync", None),
+        ("--semi_sync.num_islands 1", None),
+    ],
+)
+def test_quorum_requests_must_come_within_the_join_timeout(tmp_path, flags, timeout):
+    file = tmp_path / "run.toml"
+    file.write_text('semi_sync = { method = "diloco", num_islands = 2 }\nlighthouse.quorum_interval_s = 2\n')
+    found = [note for note in load_config(file, flags.split()).notes if "a quorum can lack" in note]
+    assert [timeout in note for note in found] == ([True] if timeout else [])
+
+
 def test_overtaking_needs_gloo():
     flags = "--transport.kind hub --lighthouse.first_island none --lighthouse.overtake true"
     assert any(note.startswith("lighthouse.overtake: has an effect only") for note in notes(flags))
