@@ -58,19 +58,22 @@ def test_a_training_run_goes_back_in_its_schedule_and_drops_its_moments(tmp_path
         assert dispatch(["rollback", str(run.path), "--to", "10", "--skip-data"]) == 0
         assert run.end(400) == 0, run.output + run.errors
     assert "global parameters match" in run.output and traces_of_ours(run.logs()) == []
+    # The island that follows the rollback later may skip steps, to catch up with its peer.
+    assert min(after_rollback(run, island, "inner")[0]["step"] for island in (0, 1)) == 11
     for island, summary in read_folders(run.path).summaries().items():
         assert len(run.incarnations(island)) == 1
         before = {event["step"]: event["lr"] for event in reversed(run.events(island, "inner"))}
         after = after_rollback(run, island, "inner")
-        assert (after[0]["step"], after[0]["lr"]) == (11, before[11])
+        assert after[0]["lr"] == before[after[0]["step"]]
         steps = [point.step for point in summary.history.all()]
         assert steps == sorted(set(steps)) and steps[-1] == 30
         folder = run.island(island) / "checkpoint"
         assert 15 in saved_steps(next((folder / "discarded").iterdir())) and 10 in saved_steps(folder)
         # It saves within two steps, without waiting for the interval.
         first = min(step for step in saved_steps(folder) if step > 10)
-        made = sum(event["step"] <= first for event in after)  # it may skip a step to catch up with its peer
-        assert first <= 12 and adam_steps(folder / f"step-{first}") == {made}
+        made = sum(event["step"] <= first for event in after)
+        stored = max(made, 1)  # an optimizer without state is saved after one step on zero gradients
+        assert first <= 12 and adam_steps(folder / f"step-{first}") == {stored}
     report = audit_run([run.path])
     assert report.ok and report.epochs[0].lost >= 10
 
