@@ -241,7 +241,7 @@ class OperatedSearch(Operator, Search):
             for who, row in rows.items()
             for key in ("tokens_trained", "tokens_merged", "tokens_lost")
         }
-        # The run's count is the hub's own, unless that is further ahead of the reports than their pending work.
+        # A purged site's pending work counts as lost, even if the hub has merged it since the site's last report.
         unreported = sum((SPOOL_S + site.link.round_trip_s) / site.step_s for site in self.sites)
         for (who, key), before in self.shown.items() if self.is_purged else ():
             now = shown.get((who, key), 0)

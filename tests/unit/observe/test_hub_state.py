@@ -20,9 +20,11 @@ def status(tmp_path):
         log.event("budget", tokens=10_000, merged=merged).event("drain").write(tmp_path)
     (tmp_path / "syncer").mkdir()
 
-    def read(at=LATER, **fields):
+    def read(at=LATER, report_delay_s=0.0, **fields):
         save_hub_state(tmp_path / "syncer", HubState(at, budget_tokens=10_000, **fields))
-        return run_status(RunFolder(tmp_path, now=lambda: LATER + 1).read())
+        run = RunFolder(tmp_path, now=lambda: LATER + 1).read()
+        run.islands[0].delay_s = report_delay_s
+        return run_status(run)
 
     return read
 
@@ -47,8 +49,13 @@ def test_deltas_that_were_merged_after_their_island_stopped_count(status):
     assert tokens(status(merged_tokens=6000)) == [6000, 6000, 0, 0]
 
 
-def test_the_inherited_tokens_of_a_branch_count_only_towards_its_budget(status):
-    assert tokens(status(merged_tokens=9000)) == [9000, 5500, 500, 0]
+def test_the_merged_tokens_do_not_fall_when_the_hub_gets_ahead_of_the_reports(status):
+    assert tokens(status(merged_tokens=6100, report_delay_s=20)) == [6100, 6000, 0, 0]
+
+
+@pytest.mark.parametrize("report_delay_s", [0, 20])
+def test_the_inherited_tokens_of_a_branch_count_only_towards_its_budget(status, report_delay_s):
+    assert tokens(status(merged_tokens=9000, report_delay_s=report_delay_s)) == [9000, 5500, 500, 0]
 
 
 def test_a_stored_state_that_is_older_than_the_events_is_not_used(status):

@@ -55,14 +55,24 @@ def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | 
     whole, hub = total(accounts.values()), run.current_hub_state()
     more = (hub.merged_tokens or 0) - whole.merged if hub else 0
     discarded = whole.lost.get("rollback", 0)
-    if (
-        hub is None or abs(more) <= len(accounts) or more > whole.pending + discarded
-    ):  # each account is rounded
+    unmerged = whole.pending + discarded
+    is_rounding = abs(more) <= len(accounts)
+    if hub is None or is_rounding or more > unmerged + _unreported(run):
         return whole
+    more = min(more, unmerged)  # the rest counts once it is reported as trained
     if more > whole.pending or (more < 0 and hub.rollbacks):
         discarded -= more - whole.pending if more > 0 else more
     lost = {cause: tokens for cause, tokens in (whole.lost | {"rollback": discarded}).items() if tokens}
     return replace(whole, merged=whole.merged + more, lost=lost)
+
+
+def _unreported(run: Run) -> float:
+    """Return the most tokens that the islands may have trained while their next reports are on the way."""
+    return sum(
+        report.summary.step_tokens * report.delay_s / report.summary.step_s
+        for report in run.islands.values()
+        if report.summary.step_s
+    )
 
 
 def _without_slots(summary: Summary) -> TokenCounts | None:
