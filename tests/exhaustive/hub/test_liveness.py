@@ -28,6 +28,7 @@ REGRESSIONS = (
 OPERATED_REGRESSIONS = (
     0,  # the purged log is the only one that has seen a queued island's deltas merged
     52,  # the hub has merged more of a spool's tokens than the site has reported as trained
+    261,  # an island with a higher budget joins before the last slot, and another one finishes
     5034,  # results follow a state download, and only the purged ledger has the slots before them
     6044,  # two sites are purged, and only one's lost log has seen the other's last delta merged
     6179,  # a site is purged twice, shortly before the end of the first epoch

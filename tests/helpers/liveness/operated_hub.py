@@ -4,6 +4,7 @@ Every site has its own folder and chain of jobs. The budget is about one epoch, 
 """
 
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from unittest import mock
 
@@ -26,6 +27,13 @@ OVERLAP_INTERVALS, OVERLAP_ROUND_TRIPS = 4, 3
 """Epochs may overlap by the samples that all sites read in these sync intervals plus those round trips."""
 DURING = ("purge", "purge", "raise_budget", "lower_budget", "restart_hub", "add", "disturb", "disturb")
 AFTER = ("repeat", "lengthen", "roll_back")
+
+
+def has_spent_its_budget(run):
+    """Unlike ``is_done``, this also holds if a joining island is about to lengthen the run."""
+    clock = run.spec.clock()
+    adopted = clock.with_budget(replace(clock.budget, tokens=0)).amended(run.amendments)
+    return run.state.slot >= adopted.slots
 
 
 class OperatedSearch(Operator, Search):
@@ -52,7 +60,7 @@ class OperatedSearch(Operator, Search):
 
         def observe(run, *arguments):
             record = finalize(run, *arguments)
-            if run.is_done:
+            if has_spent_its_budget(run):
                 self.finals[run.state.lineage] = [held.anchor.clone() for held in run.state.states]
             return record
 
