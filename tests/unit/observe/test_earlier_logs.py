@@ -8,8 +8,9 @@ from harness.event_logs import EPOCH, TOKENS, EventLog
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.earlier_logs import MOST_LOGS, joined
 from torchtitan_diloco.observe.summary.folder import RunFolder
-from torchtitan_diloco.observe.summary.model import IslandReport, Summary
+from torchtitan_diloco.observe.summary.model import HubState, IslandReport, Run, Summary
 from torchtitan_diloco.observe.summary.stored import Received, save_report
+from torchtitan_diloco.observe.views.tokens import accounts_of, run_account
 
 JOB_S = 1000
 
@@ -71,6 +72,17 @@ def test_a_site_that_loses_its_disk_with_every_job_keeps_a_bounded_history(repor
     summary = latest.aged(EPOCH).summary
     assert len(latest.earlier) == MOST_LOGS
     assert summary.account.merged == 200 * TOKENS and len(summary.held_out.all()) == 10
+
+
+@pytest.mark.parametrize("merged, lost", [(0, 7), (3, 4), (5, 2), (500, 2)])
+def test_the_pending_tokens_of_a_lost_log_are_not_lost_if_the_hub_has_merged_them(report_of, merged, lost):
+    counts = {"steps": 20, "trained": 107, "merged": 100, "lost": {"crash": 2}}
+    first = EventLog().start().join().train(20).event("account", counts=counts)
+    latest = received(report_of(first), report_of(job(EventLog(), 1)))
+    hub = HubState(EPOCH, merged_tokens=100 + 20 * TOKENS + merged)
+    run = Run("run", {0: latest.aged(EPOCH)}, hub_state=hub)
+    whole = run_account(run, accounts_of(run))
+    assert (whole.pending, whole.lost) == (0, {"crash": lost})
 
 
 def test_a_later_rollback_discards_the_steps_of_the_lost_log(report_of):

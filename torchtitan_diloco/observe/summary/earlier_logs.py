@@ -42,6 +42,7 @@ def _continued(past: Summary, now: Summary) -> Summary:
     offset_s = max(origin - past.origin, past.totals.t)
     before = replace(past.totals, t=offset_s)
     carried = _carried_account(past, now)
+    unconfirmed = past.unconfirmed_tokens + (past.account.pending if carried and past.account else 0)
 
     def later(t: float | None) -> float | None:
         return None if t is None else t + offset_s
@@ -60,6 +61,7 @@ def _continued(past: Summary, now: Summary) -> Summary:
         now,
         origin=origin - offset_s,
         log_origin=now.origin,
+        unconfirmed_tokens=unconfirmed,
         totals=_totals_after(before, now.totals),
         history=_series(history),
         held_out=samples(past.held_out, now.held_out),

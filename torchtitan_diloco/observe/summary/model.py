@@ -142,6 +142,7 @@ class Summary(Struct):
             budget, and before 0.6.0.
         rollback_times: When the island followed each of the ``rollbacks``.
         log_origin: The ``origin`` of the island's current log, if the summary also covers logs that the island has lost.
+        unconfirmed_tokens: The tokens that were pending in those logs. They count as lost, but a hub may have merged them.
         nodes: Those of its latest Slurm job; 0 outside Slurm, and before 0.8.0.
         node_s, trained_node_s: The node-seconds of its Slurm jobs, and those of them in which it trained.
     """
@@ -229,6 +230,7 @@ class Summary(Struct):
     lasting_stall: str = ""
     stride: float = 0.0
     log_origin: float | None = None
+    unconfirmed_tokens: int = 0
     nodes: int = 0
     node_s: float = 0.0
     trained_node_s: float = 0.0

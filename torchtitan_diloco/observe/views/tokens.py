@@ -1,5 +1,6 @@
 """What became of a run's tokens, from the accounts of its islands."""
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -47,27 +48,35 @@ def accounts_of(run: Run) -> dict[int, TokenCounts]:
 def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | None:
     """Return the sum of the accounts, with the hub's count of the merged tokens if the hub is visible.
 
-    The accounts lag behind the hub, and are estimates for islands that have yet to follow a rollback. The sum stands if
-    that cannot explain the difference: a branch inherits merged tokens, and an island may have sent no report.
+    The accounts lag behind the hub, and are estimates for islands that have lost their logs or have yet to follow a
+    rollback. The sum stands if that cannot explain the difference: a branch inherits merged tokens, and an island may
+    have sent no report.
     """
     if not accounts:
         return None
     whole, hub = total(accounts.values()), run.current_hub_state()
     more = (hub.merged_tokens or 0) - whole.merged if hub else 0
-    discarded = whole.lost.get("rollback", 0)
-    unmerged = whole.pending + discarded
+    lost = Counter(whole.lost)
+    unconfirmed = sum(summary.unconfirmed_tokens for summary in run.summaries().values())
+    doubtful = {"crash": min(lost["crash"], unconfirmed), "rollback": lost["rollback"]}
+    unmerged = whole.pending + sum(doubtful.values())
     is_rounding = abs(more) <= len(accounts)
     if hub is None or is_rounding or more > unmerged + _unreported(run):
         return whole
     more = min(more, unmerged)  # the rest counts once it is reported as trained
-    if more > whole.pending or (more < 0 and hub.rollbacks):
-        discarded -= more - whole.pending if more > 0 else more
-    lost = {cause: tokens for cause, tokens in (whole.lost | {"rollback": discarded}).items() if tokens}
-    return replace(whole, merged=whole.merged + more, lost=lost)
+    if more < 0 and hub.rollbacks:
+        lost["rollback"] -= more
+    not_lost = max(0, more - whole.pending)
+    for cause, tokens in doubtful.items():
+        lost[cause] -= min(tokens, not_lost)
+        not_lost = max(0, not_lost - tokens)
+    return replace(whole, merged=whole.merged + more, lost=dict(+lost))
 
 
 def _unreported(run: Run) -> float:
     """Return the most tokens that the islands may have trained while their next reports are on the way."""
+    if any(one.log_origin or one.unconfirmed_tokens for one in run.summaries().values()):
+        return math.inf  # the last reports of a lost log may never have been sent
     return sum(
         report.summary.step_tokens * report.delay_s / report.summary.step_s
         for report in run.islands.values()
