@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from importlib.machinery import PathFinder
@@ -24,7 +25,9 @@ from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
+from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.timeouts import join_timeout_setting
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.hub.heartbeat import Heartbeat
 from torchtitan_diloco.hub.restarts import supervise
@@ -174,11 +177,10 @@ def _with_file(options: LighthouseOptions, run: Resolved, given: set[str]) -> Li
     if "heartbeat_timeout_ms" not in given:
         options = replace(options, heartbeat_timeout_ms=round(1000 * section.heartbeat_timeout_s))
     if "join_timeout_ms" not in given:
-        if "lighthouse.join_timeout_s" not in run.written:
-            # An island that is cut off requests no quorum either, so the shorter timeout is the one that drops it.
-            section = replace(section, join_timeout_s=options.heartbeat_timeout_ms / 1000)
-        seconds = join_timeout_s(replace(run.config, lighthouse=section))
-        options = replace(options, join_timeout_ms=round(1000 * seconds))
+        config = deepcopy(run.config)
+        config.lighthouse.heartbeat_timeout_s = options.heartbeat_timeout_ms / 1000
+        config.lighthouse.join_timeout_s = get(config, join_timeout_setting(run.written))
+        options = replace(options, join_timeout_ms=round(1000 * join_timeout_s(config)))
     return options
 
 

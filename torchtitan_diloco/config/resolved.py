@@ -1,5 +1,6 @@
 """The result of loading a configuration."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -8,6 +9,15 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT, ConfigError
 from torchtitan_diloco.errors import UserError
+
+
+def written_keys(origins: Mapping[str, str]) -> frozenset[str]:
+    """Return the keys whose origin is the file or the command line."""
+    return frozenset(
+        key
+        for key, origin in origins.items()
+        if origin not in (DEFAULT, edition.ORIGIN) and not origin.startswith("base ")
+    )
 
 
 @dataclass(slots=True)
@@ -32,11 +42,7 @@ class Resolved:
     @property
     def written(self) -> frozenset[str]:
         """The keys that the user set, as opposed to defaults and values from job.base."""
-        return frozenset(
-            k
-            for k, origin in self.origins.items()
-            if origin not in (DEFAULT, edition.ORIGIN) and not origin.startswith("base ")
-        )
+        return written_keys(self.origins)
 
     @property
     def from_edition(self) -> frozenset[str]:

@@ -1,6 +1,6 @@
 """Describe the timeouts that apply to a run."""
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from torchtitan_diloco.config.schema.fields import display_name, get
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -31,6 +31,15 @@ _ALL = {
 def commits_among_peers(config: RunConfig) -> bool:
     """Whether the islands commit slots among themselves, so that only they hold the model."""
     return config.transport.traits.peer_to_peer and config.semi_sync.traits.shared_anchor
+
+
+def join_timeout_setting(written: Container[str]) -> str:
+    """Return the setting from which `lighthouse FILE` takes its join timeout, given the keys that the user has set.
+
+    An island that is cut off requests no quorum either, so the shorter of the two timeouts is the one that drops it.
+    """
+    setting = "lighthouse.join_timeout_s"
+    return setting if setting in written else "lighthouse.heartbeat_timeout_s"
 
 
 def timeouts(config: RunConfig) -> Iterator[str]:

@@ -1,11 +1,10 @@
 """Remarks on how a run starts, and on the timeouts after which its islands give up."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.timeouts import HUB_ONLY, commits_among_peers
-from torchtitan_diloco.config.validation.errors import DEFAULT
+from torchtitan_diloco.config.timeouts import HUB_ONLY, commits_among_peers, join_timeout_setting
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.bootstrap import founder_of
 
@@ -65,14 +64,13 @@ def founder_notes(config: RunConfig, weights_at: Sequence[int]) -> Iterator[Find
         )
 
 
-def quorum_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Finding]:
+def quorum_notes(config: RunConfig, written: Container[str]) -> Iterator[Finding]:
     """Warn of rare quorum requests. They are no error, because a flag may give the Lighthouse a longer timeout."""
     sync = config.semi_sync
     if not config.transport.traits.peer_to_peer or not sync.traits.has_slots or sync.num_islands == 1:
         return
-    timeout = "lighthouse.join_timeout_s"
-    if config.lighthouse.address and origins[timeout].startswith(DEFAULT):
-        timeout = "lighthouse.heartbeat_timeout_s"  # the join timeout of `lighthouse FILE`
+    # Without an address, `run` starts the Lighthouse.
+    timeout = join_timeout_setting(written) if config.lighthouse.address else "lighthouse.join_timeout_s"
     interval_s = config.lighthouse.quorum_interval_s
     if interval_s >= get(config, timeout):
         yield Finding(

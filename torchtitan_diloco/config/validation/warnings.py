@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
+from torchtitan_diloco.config.resolved import written_keys
 from torchtitan_diloco.config.schema.catalog import base_values, flavor_shape
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -258,7 +259,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
             )
         )
     found += membership_notes(c)
-    found += quorum_notes(c, origins)
+    found += quorum_notes(c, written_keys(origins))
     if c.checkpoint.enable and 0 < c.milestones.interval < c.checkpoint.interval:
         found.append(
             Finding(
