@@ -55,6 +55,11 @@ class SlotClock:
             steps = self.budget.in_effect(amendments).last_step or ENDLESS
         return replace(self, steps=steps, paces=tuple(paces) if len(paces) > 1 else ())
 
+    def agreed(self, amendments: Iterable[Amendment]) -> "SlotClock":
+        """Like ``amended``, but without a higher budget that only this clock's configuration asks for."""
+        adopted = self.budget and replace(self.budget, tokens=0)
+        return self.with_budget(adopted).amended(amendments)
+
     def with_budget(self, budget: Budget | None) -> "SlotClock":
         """Return the clock of a new run that ends with ``budget``, if there is one."""
         if budget is None:

@@ -4,7 +4,6 @@ Every site has its own folder and chain of jobs. The budget is about one epoch, 
 """
 
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import partial
 from unittest import mock
 
@@ -15,7 +14,6 @@ from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.reporting import ReportingDeployment, ReportingSite
 from tests.helpers.liveness.search import Marking, Search, searching
 from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.exchange.hub_client.reporter import SPOOL_S
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 
@@ -31,9 +29,7 @@ AFTER = ("repeat", "lengthen", "roll_back")
 
 def has_spent_its_budget(run):
     """Unlike ``is_done``, this also holds if a joining island is about to lengthen the run."""
-    clock = run.spec.clock()
-    adopted = clock.with_budget(replace(clock.budget, tokens=0)).amended(run.amendments)
-    return run.state.slot >= adopted.slots
+    return run.state.slot >= run.spec.clock().agreed(run.amendments).slots
 
 
 class OperatedSearch(Operator, Search):
@@ -249,11 +245,11 @@ class OperatedSearch(Operator, Search):
             for who, row in rows.items()
             for key in ("tokens_trained", "tokens_merged", "tokens_lost")
         }
-        # A purged site's pending work counts as lost, even if the hub has merged it since the site's last report.
-        unreported = sum((SPOOL_S + site.link.round_trip_s) / site.step_s for site in self.sites)
         for (who, key), before in self.shown.items() if self.is_purged else ():
             now = shown.get((who, key), 0)
-            slack = unreported if (who, key) == ("the run", "tokens_merged") else 1  # accounts are rounded
+            slack = (
+                len(self.sites) if (who, key) == ("the run", "tokens_merged") else 1
+            )  # accounts are rounded
             if key == "tokens_lost":  # a checkpoint can bring lost work back
                 continue
             if key == "tokens_merged" and who != "the run":

@@ -85,7 +85,7 @@ class HubRun:
         amendments = self.amendments
         if clock.budget and self.state:
             # The island that asked for more may be gone, and the others must still be able to finish.
-            agreed = clock.with_budget(replace(clock.budget, tokens=0)).amended(amendments)
+            agreed = clock.agreed(amendments)
             if self.state.slot < agreed.slots:
                 return agreed
         return clock.amended(amendments)
