@@ -1,6 +1,7 @@
 """Rollbacks of real runs: the trainer's step, schedule, optimizer state, checkpoints and reports."""
 
 import json
+from itertools import takewhile
 
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
@@ -18,6 +19,11 @@ def after_rollback(run, island, kind):
     events = run.events(island)
     last = max(i for i, event in enumerate(events) if event["event"] == "rewind")
     return [event for event in events[last:] if event["event"] == kind]
+
+
+def rates_before_rollback(run, island):
+    events = takewhile(lambda event: event["event"] != "rewind", run.events(island))
+    return {event["step"]: event["lr"] for event in events if event["event"] == "inner"}
 
 
 def adam_steps(checkpoint):
@@ -60,9 +66,9 @@ def test_a_training_run_goes_back_in_its_schedule_and_drops_its_moments(tmp_path
     assert "global parameters match" in run.output and traces_of_ours(run.logs()) == []
     # The island that follows the rollback later may skip steps, to catch up with its peer.
     assert min(after_rollback(run, island, "inner")[0]["step"] for island in (0, 1)) == 11
+    before = rates_before_rollback(run, 0) | rates_before_rollback(run, 1)
     for island, summary in read_folders(run.path).summaries().items():
         assert len(run.incarnations(island)) == 1
-        before = {event["step"]: event["lr"] for event in reversed(run.events(island, "inner"))}
         after = after_rollback(run, island, "inner")
         assert after[0]["lr"] == before[after[0]["step"]]
         steps = [point.step for point in summary.history.all()]
