@@ -142,7 +142,7 @@ def test_the_docs_hold_the_tables_of_the_published_results():
     page = (REPO / "docs/measurements.md").read_text()
     speed_ups = list(report.table(published, report.TUNED_CASES, arms.TUNED_ALONE))
     variants = list(report.variant_table(published))
-    assert len(speed_ups) == 2 + 1, "the recipe's speeds; the three faster islands lack two seeds"
+    assert len(speed_ups) == 2 + len(report.TUNED_CASES)
     assert len(variants) == 2 + len(report.VARIANTS)
     assert len(list(report.table(published, report.CASES))) == 2 + len(report.CASES)
     for table in (speed_ups, variants):
