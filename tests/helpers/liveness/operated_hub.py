@@ -247,9 +247,8 @@ class OperatedSearch(Operator, Search):
         }
         for (who, key), before in self.shown.items() if self.is_purged else ():
             now = shown.get((who, key), 0)
-            slack = (
-                len(self.sites) if (who, key) == ("the run", "tokens_merged") else 1
-            )  # accounts are rounded
+            # Each island's account is rounded.
+            slack = len(self.sites) if (who, key) == ("the run", "tokens_merged") else 1
             if key == "tokens_lost":  # a checkpoint can bring lost work back
                 continue
             if key == "tokens_merged" and who != "the run":
