@@ -11,7 +11,7 @@ import tomli_w
 
 from harness import real_run
 from harness.hub_islands import RUN
-from harness.real_run import REPO, HandStarted
+from harness.real_run import REPO, HandStarted, offline
 from harness.settings import recipe_tables
 from harness.spool_mirror import Mirror
 from tests.helpers.certificates import HOST, make_certificates
@@ -87,10 +87,8 @@ def test_both_sites_are_merged_after_a_restart_a_freeze_and_a_rollback(tmp_path,
         command = [sys.executable, "-c", FORWARD, "forward", "--bind", "127.0.0.1", "--port", "0", url]
         forward = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         stack.callback(forward.terminate)
-        environment = real_run.offline() | {
-            "https_proxy": forward.stdout.readline().strip().partition("=")[2]
-        }
-        monkeypatch.setattr(real_run, "offline", lambda: environment)
+        proxy = {"https_proxy": forward.stdout.readline().strip().partition("=")[2]}
+        monkeypatch.setattr(real_run, "offline", lambda path: offline(path) | proxy)
         stack.enter_context(Mirror(tmp_path / "spool", tmp_path / "site1/spool", MIRROR_S))
         recipe["transport"] |= {"urls": [url], "ca_file": authority}
         (tmp_path / "recipe.toml").write_text(tomli_w.dumps(recipe))
