@@ -5,10 +5,12 @@ The nodes' names are addresses of the loopback, so that they resolve without an 
 """
 
 import contextlib
+import itertools
 import os
 import pwd
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -173,9 +175,10 @@ class Cluster:
         for process in self.step_daemons(node):
             with contextlib.suppress(psutil.Error):
                 doomed += [process, *process.children(recursive=True)]
-        for process in doomed:
+        # All processes stop before any dies. Otherwise, the child that srun forks could cancel srun's steps on other nodes.
+        for number, process in itertools.product((signal.SIGSTOP, signal.SIGKILL), doomed):
             with contextlib.suppress(psutil.Error):
-                process.kill()
+                process.send_signal(number)
 
     def state(self, node: str) -> str:
         """Of a node, as `scontrol` has it: with a * while it does not answer."""
