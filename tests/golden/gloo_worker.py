@@ -16,6 +16,7 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from tests.golden.format_reference import sha256
 from tests.golden.island import STEP_CLOCK, Case, Edition2, Island, Plan
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.train import end
@@ -38,7 +39,8 @@ def train(run: dict[str, Any], number: int, rank: int, folder: Path) -> None:
     if ranks > 1:
         store = dist.FileStore(str(folder.parent / f"{run['name']}-{number}.store"), ranks)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)
-    lighthouse = LighthouseConfig(address=run["lighthouse"], quorum_interval_s=0.05, patience_s=60.0)
+    # A process that sits out several runs waits here until the others have finished all of them.
+    lighthouse = LighthouseConfig(address=run["lighthouse"], quorum_interval_s=0.05, patience_s=HANG_S)
     island = Island(
         number,
         Plan(**run["plans"][number]),

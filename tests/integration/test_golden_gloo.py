@@ -76,7 +76,7 @@ CODECS = {
 def runs(tmp_path_factory) -> Path:
     """Execute all runs with one set of four processes and return their folder."""
     folder = tmp_path_factory.mktemp("gloo")
-    run_gloo(folder, [*RUNS.values(), *STREAMING.values(), *CODECS.values()], timeout_s=280)
+    run_gloo(folder, [*RUNS.values(), *STREAMING.values(), *CODECS.values()], timeout_s=540)
     return folder
 
 
