@@ -320,8 +320,13 @@ def test_a_rollback_rereads_or_skips_the_leased_samples(fleet_of, shape, skip):
     kept = schedule_rollback(fleet, skip)
     fleet.run()
     first = fleet.check()[0]
-    reread = (fleet.merged.any(axis=0) & kept["discarded"].all(axis=0)).sum()
-    assert (reread == 0, first.lost >= 80) == (skip, skip) and first.consumed + first.lost == 200
+    discarded = kept["discarded"].all(axis=0)
+    reread = (fleet.merged.any(axis=0) & discarded).sum()
+    assert discarded.sum() > 50 and first.consumed + first.lost == 200
+    if skip:
+        assert reread == 0 and first.lost >= discarded.sum()
+    else:
+        assert reread == discarded.sum() and first.lost == 0
 
 
 def test_an_island_without_the_setting_is_refused_by_name(fleet_of):
