@@ -129,17 +129,7 @@ def dispatch(argv: list[str]) -> int:
 
 
 def _dispatch(argv: list[str]) -> int:
-    if argv and argv[0] in ("-h", "--help"):
-        print(usage())
-        return EXIT_DONE
-    if argv and argv[0] == "--version":
-        print(f"torchtitan-diloco {__version__}")
-        return EXIT_DONE
-    if not argv or argv[0] not in COMMANDS:
-        wrong = f'there is no command "{argv[0]}"' if argv else "a command is missing"
-        print(f"error: {wrong}\n{usage()}", file=sys.stderr)
-        return EXIT_USAGE
-    if argv[0] in DRAINING:
+    if argv and argv[0] in DRAINING:
         stop_requests()
         with best_effort_output():
             return _command(argv)
@@ -161,6 +151,16 @@ def module_of(command: str) -> ModuleType:
 
 
 def _command(argv: list[str]) -> int:
+    if argv and argv[0] in ("-h", "--help"):
+        print(usage())
+        return EXIT_DONE
+    if argv and argv[0] == "--version":
+        print(f"torchtitan-diloco {__version__}")
+        return EXIT_DONE
+    if not argv or argv[0] not in COMMANDS:
+        wrong = f'there is no command "{argv[0]}"' if argv else "a command is missing"
+        print(f"error: {wrong}\n{usage()}", file=sys.stderr)
+        return EXIT_USAGE
     try:
         return int(module_of(argv[0]).main(argv[1:]))
     except UserError as e:

@@ -72,7 +72,7 @@ def test_streams_are_given_back_and_may_be_absent(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.real_processes
-@pytest.mark.parametrize("argv", [["run", "--help"], ["validate", "--help"]])
+@pytest.mark.parametrize("argv", [["run", "--help"], ["validate", "--help"], ["--help"], ["--version"]])
 @pytest.mark.parametrize("lost", [("stdout",), ("stdout", "stderr")])
 def test_a_command_without_readers_ends_without_a_word(argv: list[str], lost: tuple[str, ...]) -> None:
     with broken_pipe() as pipe:
