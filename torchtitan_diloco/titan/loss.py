@@ -109,7 +109,8 @@ def next_token_loss(loss_fn: Any) -> Any:
     inner = getattr(loss_fn, "loss_fn", loss_fn)
     if not isinstance(inner, MTPLoss):
         return loss_fn
-    plain = CrossEntropyLoss.Config(global_vocab_size=inner.global_vocab_size).build()
+    vocab_size = getattr(inner, "cross_entropy_loss", inner).global_vocab_size  # 0.5 nests that loss
+    plain = CrossEntropyLoss.Config(global_vocab_size=vocab_size).build()
     if inner is not loss_fn:  # chunked
         chunked = copy.copy(loss_fn)
         chunked.loss_fn, plain = plain, chunked

@@ -8,7 +8,6 @@ import torch
 from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor, Replicate, Shard
-from torchtitan.models.common.attention import QKVLinear
 
 from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout
 
@@ -30,7 +29,7 @@ class StoredFormat:
             }
             for part in model_parts
             for name, module in part.named_modules()
-            if isinstance(module, QKVLinear)
+            if "wqkv" in dict(module.named_children())  # not always a QKVLinear, as in Muse Spark
             for kind in ("weight", "bias")
         }
 

@@ -9,14 +9,18 @@ from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.models.gpt_oss.moe import GptOssGroupedLinear
 
 from tests.helpers import checkpointed_island, islands, tiny
-from torchtitan_diloco.checkpoint.dcp_metadata import has_stacked_projections
+from torchtitan_diloco.checkpoint.dcp_metadata import has_stacked_projections, is_stacked
 from torchtitan_diloco.config.schema.run import ModelConfig
+from torchtitan_diloco.config.schema.titan_names import NEW_TEXT_MODELS, TEXT_MODELS
 from torchtitan_diloco.island import muon
+from torchtitan_diloco.titan.loss import next_token_loss
 from torchtitan_diloco.titan.model import model_spec
 from torchtitan_diloco.titan.tensors import canonical_layout
 from torchtitan_diloco.titan.v04 import hash_routing
 from torchtitan_diloco.titan.v04.cpu import DocSDPA
+from torchtitan_diloco.titan.v04.differences import MTPLoss
 from torchtitan_diloco.titan.v04.optim import Muon
+from torchtitan_diloco.titan.v04.stored_state import StoredFormat
 
 
 def test_a_plain_04_checkpoint_continues_with_its_optimizer(tmp_path: Path) -> None:
@@ -32,6 +36,20 @@ def test_a_plain_04_checkpoint_continues_with_its_optimizer(tmp_path: Path) -> N
     assert has_stacked_projections(start) and not has_stacked_projections(
         str(tmp_path / "ours/checkpoint/step-7")
     )
+
+
+@pytest.mark.parametrize("name", TEXT_MODELS + NEW_TEXT_MODELS)
+def test_no_checkpoint_of_an_island_is_taken_for_a_plain_one(name: str) -> None:
+    with torch.device("meta"):
+        model = model_spec(ModelConfig(name=name)).model.build()
+    native = model.state_dict()
+    assert is_stacked(native) and not is_stacked(StoredFormat([model]).store(native))
+
+
+def test_validation_scores_only_the_next_token_of_several() -> None:
+    logits, labels = torch.randn(2, 5, 7), torch.randint(7, (2, 5))
+    loss, _ = next_token_loss(MTPLoss.Config().build())(tuple(logits), tuple(labels))
+    torch.testing.assert_close(loss, nn.functional.cross_entropy(logits[0], labels[0], reduction="sum"))
 
 
 @pytest.mark.parametrize("window", [0, 3])
