@@ -34,7 +34,7 @@ seq_len = 32
 """
 
 
-def write_site(folder, port, steps, tokens):
+def write_site(folder, port, steps, tokens, settings=()):
     """Write the run's file and the dataset."""
     (folder / "c4").mkdir(parents=True)
     for number in range(4):
@@ -44,7 +44,7 @@ def write_site(folder, port, steps, tokens):
         )
         (folder / f"c4/{number}.json").write_text("\n".join(map(json.dumps, rows)))
     (folder / "c4/README.md").write_text('---\nconfigs:\n- config_name: en\n  data_files: "*.json"\n---\n')
-    settings = {"training.steps": steps, "training.tokens": tokens}
+    settings = {"training.steps": steps, "training.tokens": tokens} | dict(settings)
     (folder / "run.toml").write_text(readme_file(FILE, port, settings))
 
 

@@ -17,6 +17,8 @@ from torchtitan_diloco.observe.views.status import run_status
 pytestmark = [pytest.mark.titan03, pytest.mark.timed, pytest.mark.timeout(1200)]
 
 STEPS, TOKENS, STEP_S = 700, 1000 * 32, (0.2, 0.6)
+# In a shorter interval, one step more or less at the slow site would nearly use up the bounds on a merge's tokens.
+INTERVAL = {"semi_sync.sync_every": 100}
 
 
 @pytest.fixture
@@ -34,7 +36,7 @@ def start(tmp_path):
 
     port = free_port()
     for site in (0, 1):
-        write_site(tmp_path / str(site), port, STEPS, TOKENS)
+        write_site(tmp_path / str(site), port, STEPS, TOKENS, INTERVAL)
     with ExitStack() as stack:
         launch(0, LIGHTHOUSE)
         yield job
