@@ -4,7 +4,7 @@ TorchTitan all-gathers a fused weight to split it into ``wq``, ``wk`` and ``wv``
 Every GPU would hold the QKV weights of all layers in full.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -17,12 +17,18 @@ from torchtitan_diloco.checkpoint.staging import local
 QKV = ("wq", "wk", "wv")
 
 
+def qkv_modules(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, Any]]:
+    """Yield the modules that have a fused QKV projection, with their names. Not all of them share a class."""
+    for part in model_parts:
+        for name, module in part.named_modules():
+            if "wqkv" in dict(module.named_children()):
+                yield name, module
+
+
 def keep_qkv_sharded(model_parts: Iterable[nn.Module]) -> None:
     """Shard each layer's parts right after the split, so that only one layer is unsharded at a time."""
-    for part in model_parts:
-        for module in part.modules():
-            if "wqkv" in dict(module.named_children()):
-                module.register_state_dict_post_hook(_shard_parts)
+    for _, module in qkv_modules(model_parts):
+        module.register_state_dict_post_hook(_shard_parts)
 
 
 def _shard_parts(module: nn.Module, state_dict: dict[str, Any], prefix: str, metadata: object) -> None:

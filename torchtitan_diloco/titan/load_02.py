@@ -7,7 +7,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpointer import MODEL, OPTIMIZER
 
-from torchtitan_diloco.checkpoint.fused_weights import QKV, empty_part, fuse_qkv
+from torchtitan_diloco.checkpoint.fused_weights import QKV, empty_part, fuse_qkv, qkv_modules
 
 _HYPERPARAMETERS = ("initial_lr", "betas", "eps", "weight_decay")
 """Loaded only so that the trainer reports those that the run changes."""
@@ -59,6 +59,4 @@ def _parts(parameter: str) -> list[str]:
 
 
 def _head_dim(model_parts: Collection[Any]) -> int:
-    return next(
-        module.head_dim for part in model_parts for module in part.modules() if hasattr(module, "wqkv")
-    )
+    return next(module.head_dim for _, module in qkv_modules(model_parts))

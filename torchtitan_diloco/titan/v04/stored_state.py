@@ -9,6 +9,7 @@ from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
+from torchtitan_diloco.checkpoint.fused_weights import qkv_modules
 from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout
 
 State = dict[str, Any]
@@ -27,9 +28,7 @@ class StoredFormat:
                 f"{name}.{projection}.{kind}": heads * module.head_dim
                 for projection, heads in (("wq", module.heads_per_kv), ("wk", 1), ("wv", 1))
             }
-            for part in model_parts
-            for name, module in part.named_modules()
-            if "wqkv" in dict(module.named_children())  # not always a QKVLinear, as in Muse Spark
+            for name, module in qkv_modules(model_parts)
             for kind in ("weight", "bias")
         }
 
