@@ -164,7 +164,7 @@ def test_a_job_continues_without_a_node_that_fails_preflight_even_under_export_n
     )
 
 
-@pytest.mark.parametrize("release", ["20a7717", "9c3d9bf2", "a70d58ec", "cb09e22f", "9ec6c6a7"])
+@pytest.mark.parametrize("release", ["20a7717", "9c3d9bf2", "a70d58ec", "cb09e22f", "9ec6c6a7", "cf978b87"])
 def test_a_copy_of_the_released_script_still_trains(login: LoginNode, release: str) -> None:
     script = REPO / "tests/unit/compat/released" / release / "island.sbatch"
     job, run = login.sbatch(release, "--training.steps", "3", script=script), login.run(release)

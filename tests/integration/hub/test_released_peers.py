@@ -39,6 +39,7 @@ RELEASES = {
     "0.5.0": "a70d58ec",
     "0.6.0": "cb09e22f",
     "0.7.0": "9ec6c6a7",
+    "0.8.0": "cf978b87",
 }
 
 pytestmark = pytest.mark.titan03  # releases before 0.3.0 do not support TorchTitan 0.4
@@ -81,6 +82,7 @@ def unpack(commit, folder):
         ("0.5.0", "decoupled", "hub"), ("0.5.0", "diloco", "spool"),
         ("0.6.0", "decoupled", "hub"), ("0.6.0", "diloco", "hub"),
         ("0.7.0", "decoupled", "hub"), ("0.7.0", "diloco", "spool"),
+        ("0.8.0", "decoupled", "spool"), ("0.8.0", "diloco", "hub"),
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("hub_version", ["old", "new"])

@@ -28,7 +28,7 @@ from torchtitan_diloco.hub.service import Service
 from torchtitan_diloco.hub.worker import WorkerService
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("3be8548", "0724af7", "20a7717", "9c3d9bf2", "a70d58ec", "cb09e22f", "9ec6c6a7")
+RELEASES = ("3be8548", "0724af7", "20a7717", "9c3d9bf2", "a70d58ec", "cb09e22f", "9ec6c6a7", "cf978b87")
 """The commits of releases 0.1.0, 0.2.0 and so on. Each has a folder in ``RELEASED``."""
 REQUIRED = "<required>"
 
