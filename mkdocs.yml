@@ -75,6 +75,7 @@ nav:
       - The outer step: guides/outer-step.md
       - Data: guides/data.md
       - Models: guides/models.md
+      - Your own code: guides/own-code.md
       - Evaluation: guides/evaluation.md
       - From Python: guides/python.md
   - Guides to deployment:
@@ -104,6 +105,7 @@ nav:
       - Outer step formulas and codecs: reference/outer-step.md
       - Data formats and sample order: reference/data.md
       - Weights and chat templates: reference/models.md
+      - Your own code: reference/own-code.md
       - Held-out samples and sweep results: reference/evaluation.md
       - Python API: reference/python.md
       - Entry point and Lighthouse ports: reference/lighthouse.md

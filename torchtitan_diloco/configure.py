@@ -2,19 +2,29 @@
 
 import logging
 import os
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import fields
 from typing import Any
 
+from torchtitan_diloco.checkpoint.model_record import BOS, LONGEST_SEQUENCE, recorded_settings, resumed_record
 from torchtitan_diloco.config.hf_config import chosen_rope
 from torchtitan_diloco.config.load import Resolved
+from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
+from torchtitan_diloco.errors import Absent, Finding
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.edition_change import require_stored_settings
+from torchtitan_diloco.outer import first_sequence
 from torchtitan_diloco.planning.resources import checkpoint_size
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.generate_catalog import without_hardware
+from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.own_classes import class_of
 from torchtitan_diloco.titan.version import SERIES, V04
 
 logger = logging.getLogger(__name__)
@@ -33,7 +43,6 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     require_stored_settings(resolved.config, resolved.from_edition)
     cpu.install()
     from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-    from torchtitan_diloco.checkpoint.model_record import BOS, LONGEST_SEQUENCE, recorded_settings
     from torchtitan_diloco.config.validation.consistency import (
         agreement,
         corpus_agreement,
@@ -42,23 +51,20 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     )
     from torchtitan_diloco.data.reading.chat import chat_encoding, chat_file
     from torchtitan_diloco.data.reading.context_length import longest_sequence
-    from torchtitan_diloco.data.reading.held_out import HeldOutSet
     from torchtitan_diloco.data.reading.run_sources import CORPORA, held_out_placement
     from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM
-    from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
     from torchtitan_diloco.titan.dataloader import CorpusDataLoader
     from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
-    from torchtitan_diloco.titan.metrics import IslandMetrics
-    from torchtitan_diloco.titan.model import run_model
     from torchtitan_diloco.titan.model_check import check_outer_plugin
-    from torchtitan_diloco.titan.translate import trainer_config as translate
-    from torchtitan_diloco.titan.validation import IslandValidator
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
     config = with_cooldown(resolved.config)
     cooldown = config.training.cooldown_tokens
     check_outer_plugin(config)
     config.training.chat_encoding = chat_encoding(config)
+    config.model.flavor_version = _flavor_version(config)
+    if V04 and is_user_base(config.job.base) and "compile.enable" not in resolved.written:
+        config.compile.enable &= cpu.accelerator_present()  # TorchTitan's flavors compile by default
     is_chat = not config.data.sources and chat_file(config.training) is not None
     shared = agreement(config)
     if is_chat and config.training.chat_encoding != "torchtitan":
@@ -102,12 +108,8 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         for name in ("island", "lighthouse", "transport", "semi_sync", "milestones", "walltime")
         if name in ours
     }
-    trainer = translate(
-        DiLoCoTrainer.Config,
+    trainer = _translate(
         config,
-        checkpoint_cls=IslandCheckpointManager,
-        metrics_cls=IslandMetrics,
-        validator_cls=IslandValidator,
         run_name=config.job.name,
         site=config.site_of(config.island.id),
         weights_at=resolved.weights_at,
@@ -115,6 +117,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         cooldown_start=(config.training.tokens or 0) - cooldown if cooldown else 0,
         freeze=config.model.freeze,
         shared_data=config.data.shared,
+        loader_ranks=config.data.loader_ranks,
         pace_step_seconds=config.debug.pace_step_seconds,
         structured_logs_mb=config.debug.structured_logs_mb,
         emulate_bfloat16=config.debug.emulate_bfloat16,
@@ -131,13 +134,93 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     )
     trainer.checkpoint.chosen_rope = chosen_rope(config.model)
     trainer.checkpoint.bytes_per_parameter = sum(checkpoint_size(config, 1).values())
-    if config.validation.enable and (held_out := HeldOutSet.of(config)):
+    if held_out := _held_out_set(config, trainer):
         held_out.bos = trainer.recorded_settings[BOS]
         held_out.known = corpora
         # Report a wrong corpus now, before the island joins the run.
         held_out.open(trainer.hf_assets_path, config.training.seq_len, spec.model.vocab_size)
         trainer.validator.dataloader = HeldOutLoader.Config(data=held_out)
+    if is_user_base(config.job.base):
+        trainer.base_notes = tuple(finding.line for finding in _base_findings(config, trainer))
+        if first := (record := resumed_record(config)) and record.settings.get(first_sequence.RECORDED):
+            trainer.recorded_settings[first_sequence.RECORDED] = first
     return trainer
+
+
+def own_code_findings(config: RunConfig) -> list[Finding]:
+    """Say what an island wraps, replaces or changes in the config of the user's function, without opening any data.
+
+    Raises UserError if a setting cannot work with one of the function's components.
+    """
+    cpu.install()
+    from torchtitan_diloco.data.reading.chat import chat_file
+    from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+    from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
+
+    config = deepcopy(config)
+    config.model.flavor_version = _flavor_version(config)
+    found = []
+    for name in ("training", "validation"):
+        if file := chat_file(section := getattr(config, name)):  # translating it would copy and read the file
+            message = (
+                f"{file.setting}: its conversations are read by the plug-in's loader, not by the function's"
+            )
+            found.append(Finding(message, severity="note"))
+            section.dataset = base_values(config.job.base).get(f"{name}.dataset", "")
+            section.dataset_path = None
+    loaders = {"dataloader": CorpusDataLoader.Config()} if config.data.sources else {}
+    # The files and the accelerator may exist only where the island runs.
+    with without_hardware(), suppress(Absent):
+        spec = run_model(config, converts=False)
+        trainer = _translate(config, model_spec=spec, hf_assets_path=config.model.hf_assets_path, **loaders)
+        if _held_out_set(config, trainer):
+            trainer.validator.dataloader = HeldOutLoader.Config()
+        found += _base_findings(config, trainer)
+    return found
+
+
+def _translate(config: RunConfig, **given: Any) -> Any:
+    from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+    from torchtitan_diloco.titan.metrics import IslandMetrics
+    from torchtitan_diloco.titan.translate import trainer_config as translate
+    from torchtitan_diloco.titan.validation import IslandValidator
+    from torchtitan_diloco.trainer import DiLoCoTrainer
+
+    return translate(
+        DiLoCoTrainer.Config,
+        config,
+        checkpoint_cls=IslandCheckpointManager,
+        metrics_cls=IslandMetrics,
+        validator_cls=IslandValidator,
+        **given,
+    )
+
+
+def _base_findings(config: RunConfig, trainer: Any) -> list[Finding]:
+    from torchtitan_diloco.titan.own_changes import change_notes
+    from torchtitan_diloco.titan.own_checks import part_notes, require_usable_parts
+
+    require_usable_parts(config, trainer)
+    return [*change_notes(config.job.base, trainer), *part_notes(config, trainer)]
+
+
+def _held_out_set(config: RunConfig, trainer: Any) -> Any:
+    """Return the `HeldOutSet` to validate on, or None if the validator keeps its loader."""
+    from torchtitan_diloco.data.reading.held_out import HeldOutSet
+    from torchtitan_diloco.titan.validation import IslandValidator
+
+    takes_set = issubclass(class_of(trainer.validator), IslandValidator)
+    return HeldOutSet.of(config) if config.validation.enable and takes_set else None
+
+
+def _flavor_version(config: RunConfig) -> Any:
+    """Resolve model.flavor_version. A checkpoint of an earlier release has a model of 0.3."""
+    if not (V04 and is_user_base(config.job.base)):
+        return "0.3"
+    if config.model.flavor_version != "auto":
+        return config.model.flavor_version
+    record = resumed_record(config)
+    return "installed" if record is None else record.settings.get("model", {}).get("flavor_version", "0.3")
 
 
 def _open_corpora(config: RunConfig) -> dict[str, Any]:

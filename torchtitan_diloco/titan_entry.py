@@ -11,12 +11,13 @@ import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from operator import attrgetter
 from pathlib import Path
 from typing import Annotated, Any
 
 import tyro
+from torchtitan.config.override import derive
 
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import Resolved, load_config
@@ -30,6 +31,7 @@ from torchtitan_diloco.island.lifecycle.drain import listen
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.generate_catalog import base_config
 from torchtitan_diloco.titan.held_out_loader import keep_held_out_samples
+from torchtitan_diloco.titan.own_classes import extended
 from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.train import IslandProcess, report, require_torchrun
 from torchtitan_diloco.trainer import DiLoCoTrainer
@@ -37,7 +39,11 @@ from torchtitan_diloco.trainer import DiLoCoTrainer
 ENTRY_POINT = "torchtitan.train"
 _ID = "island.id"
 _SECTIONS = {"data": "dataloader", "validation": "validator", "profiling": "profiler"}
-_FIELDS = {"training.tokens": "token_budget", "model.hf_assets_path": "hf_assets_path"}
+_FIELDS = {
+    "training.tokens": "token_budget",
+    "data.loader_ranks": "loader_ranks",
+    "model.hf_assets_path": "hf_assets_path",
+}
 """The trainer's names for TOML sections and keys, where they differ."""
 _OTHER_TYPES = ("model.", "optimizer.param_groups", "parallelism.context_parallel_load_balancer")
 """Keys whose namesakes in the trainer's configuration hold TorchTitan's objects."""
@@ -50,6 +56,8 @@ class Origin:
         self.file = file
         self.settings = dict(settings)
         self.values: dict[str, Any] = {}
+        self.config_class: type = DiLoCoTrainer.Config
+        """The class of the configuration, which derives from that of the user's trainer."""
 
     def load(self, changes: Mapping[str, Any]) -> Resolved:
         """Load and check the file, with the settings and then ``changes`` on top. Raises UserError."""
@@ -105,7 +113,8 @@ class FlaggedConfig(DiLoCoTrainer.Config):
 
     def _final(self, resolved: Resolved) -> Any:
         """Return a configuration that builds the trainer. ``resolved`` includes the changes."""
-        config = DiLoCoTrainer.Config(**_fields_of(self))
+        assert self._origin is not None
+        config = derive(self, self._origin.config_class)
         config.lighthouse = resolved.config.lighthouse  # it may have moved
         if any(not key.startswith(("island.", "lighthouse.")) for key in self._changes()):
             changed = trainer_config(resolved, quiet=True)
@@ -142,7 +151,8 @@ def island_config(file: Path, settings: Mapping[str, Any]) -> FlaggedConfig:
                 process.claim(resolved, island_folder(resolved.config))
             raise
     origin.values = deepcopy(_values(config))
-    return FlaggedConfig(**_fields_of(config), _origin=origin)
+    origin.config_class = type(config)
+    return derive(config, extended(FlaggedConfig, type(config)), _origin=origin)
 
 
 @contextmanager
@@ -171,10 +181,6 @@ def _in_entry_point() -> bool:
     """Return whether TorchTitan's entry point is among the callers. Any other program keeps control of its process."""
     modules = (frame.f_globals.get("__spec__") for frame, _ in traceback.walk_stack(sys._getframe()))
     return any(module is not None and module.name == ENTRY_POINT for module in modules)
-
-
-def _fields_of(config: Any) -> dict[str, Any]:
-    return {each.name: getattr(config, each.name) for each in fields(DiLoCoTrainer.Config)}
 
 
 def _values(config: Any) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import os
 import sys
 import time
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torchtitan.components.checkpointer import DATALOADER
 
 from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import HubUnavailable, Rejected, Resumable, RunEnded
@@ -33,6 +34,7 @@ from torchtitan_diloco.island.slow_ranks import SlowRankWatch
 from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.observe.reading import HUB
+from torchtitan_diloco.outer import first_sequence
 from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
@@ -40,6 +42,7 @@ from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import (
+    DataloaderExhaustedError,
     backward_passes,
     collect_skipped_garbage,
     gradient_norm,
@@ -52,11 +55,19 @@ from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
 from torchtitan_diloco.titan.identity import architecture
 from torchtitan_diloco.titan.load_step import LoadStepCheck
-from torchtitan_diloco.titan.lr_schedule import ScheduleScale, apply_schedule, hold_at_end, move_schedule
+from torchtitan_diloco.titan.lr_schedule import (
+    ScheduleScale,
+    apply_schedule,
+    hold_at_end,
+    move_schedule,
+    require_lambda_schedule,
+)
 from torchtitan_diloco.titan.method_setup import build_setup, ends_run, restore_method
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
+from torchtitan_diloco.titan.own_classes import overridden
+from torchtitan_diloco.titan.own_loader import FoldedData, peek
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
 from torchtitan_diloco.titan.tensors import model_parameters
@@ -70,6 +81,10 @@ Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
 GROUP_TIMEOUT_S = 3600.0
 """Ranks synchronize every few seconds while waiting for other islands, so this timeout only catches a dead rank."""
+ON_CPU = (
+    "note: on a CPU, the island replaces the attention kernel by SDPA, turns off CUDA graphs, offloading and pinned "
+    "memory, and computes in float32 unless the file sets training.mixed_precision_param"
+)
 
 
 class _TrainingComplete(BaseException):
@@ -111,13 +126,22 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.drained = False
         self.finished = False
         require_allocated_gpus()
-        cpu.adapt_config(config, config.written)
+        is_adapted = cpu.adapt_config(config, config.written)
+        if config.base_notes and os.environ.get("RANK") == "0":
+            logger.info("\n".join([*config.base_notes, *([ON_CPU] if is_adapted else [])]))
+        folded = None
+        if config.loader_ranks:
+            folded = FoldedData(config.loader_ranks, config.island.id, config.semi_sync.num_islands)
+            config.dataloader = folded.intercept(config.dataloader)
         identity = architecture(config.model_spec)  # before TorchTitan adapts the config to the job
         with without_message("Pipeline Parallel loss is not visible"):
             super().__init__(config)
         cpu.adapt_model(self.model_parts)
         outlast_signals(self.dataloader)
-        partition_training_data(self)
+        self._has_own_loader = bool(folded) or not partition_training_data(self)
+        if folded and config.checkpoint.enable:
+            self.checkpointer.states[DATALOADER] = folded
+        require_lambda_schedule(self.lr_schedulers)
         self._optimizer_changes = keep_hyperparameters(self.optimizers.optimizers)
         choose_products(self.optimizers.optimizers, config.emulate_bfloat16)
         self.train_timeout = TrainTimeout(config.comm.train_timeout_seconds, self.parallel_dims)
@@ -237,6 +261,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self._load_step = LoadStepCheck(
             self.trace, self.method, asked, is_loaded, self.config.semi_sync.sync_every
         )
+        batches = self._identified_batches(partial(super().batch_generator, data_iterable))
         was_complete = self._is_complete()
         try:
             if self.group.any(self.drain.is_set()):
@@ -265,7 +290,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             if not (was_complete or self.drained) and self._is_complete():
                 self.validator.validate(self.model_parts, self.step)
         self.drain.doing = "inner step"
-        return self.slow_ranks.timed(super().batch_generator(data_iterable))
+        return self.slow_ranks.timed(batches or super().batch_generator(data_iterable))
 
     def should_continue_training(self) -> bool:
         """Stop and save if any rank is asked to drain. TorchTitan calls this before each step."""
@@ -275,7 +300,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if not self.drained and super().should_continue_training():
             self.train_timeout.between_steps(self.step)
             return True
-        if self.group.size == 1:
+        # The exception would also skip whatever the user's ``train`` does after TorchTitan's.
+        if self.group.size == 1 and "train" not in overridden(type(self)):
             raise _TrainingComplete
         return False
 
@@ -284,7 +310,13 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.drain.raise_failure()
         began = time.monotonic()
         self.trace.step = self.step
-        self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
+        try:
+            self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
+        except DataloaderExhaustedError:
+            self._continue_after(self.step - 1)  # TorchTitan cancels the step, and would save nothing
+            self.drain.request("there is no more data")
+            self._stop_early()
+            raise
         self._load_step.trained(self.step)
         self.trial.after_step(began, model_parameters(self.model_parts))
         try:
@@ -314,8 +346,6 @@ class DiLoCoTrainer(GraphSafeTrainer):
             changes = (f"In this job, {change}" for change in self._optimizer_changes)
             raise type(error)(". ".join((str(error), *changes, self._restart_point()))) from None
         self.finished = self._is_complete()
-        if not (self.finished or self.drained):
-            self.trace.state("resume", "there is no more data")
 
     def close(self) -> None:
         """Leave the run and close the logs. Works after a failure too, even one in the constructor."""
@@ -337,6 +367,27 @@ class DiLoCoTrainer(GraphSafeTrainer):
         return self.step >= self.config.training.steps and self.method.complete()
 
     # ---- helpers ---------------------------------------------------------------------------------------------------
+
+    def _identified_batches(self, open_batches: Callable[[], Iterator[Batch]]) -> Iterator[Batch] | None:
+        """Let the join refuse an island that begins with another's batches from the user's loader. Call on all ranks.
+
+        Only an island's first job has to draw a batch for that, and it returns all batches.
+        """
+        config = self.config
+        if not (config.base_notes and self._has_own_loader and config.shared_data):
+            return None
+        if config.semi_sync.num_islands == 1 or config.semi_sync.traits.standalone:
+            return None
+        batches = None
+        settings = self.record.settings
+        if self.step == 0 or getattr(self.checkpointer, "began_with", None):
+            batches, digest = peek(open_batches, config.training.seq_len)
+            if digest := self.group.broadcast(digest):
+                name = first_sequence.setting_name(config.island.id, digest, config.loader_ranks)
+                settings[first_sequence.RECORDED] = name
+        if recorded := settings.get(first_sequence.RECORDED):
+            config.agreement[recorded] = None
+        return batches
 
     def _attempt(self, data_iterator: Iterator[Batch], step: int) -> None:
         """Run TorchTitan's training step. The method calls this again if it discards the step."""

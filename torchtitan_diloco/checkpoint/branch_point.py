@@ -150,7 +150,8 @@ class BranchPoint:
         reached = min(end, steps * (self.merged_tokens() or 0) / budget)
         if reached > start + 0.01 * abs(end - start):
             yield Finding(
-                f"the run was {(reached - start) / (end - start):.0%} through its {schedule['decay_type']} decay, and the "
+                f"the run was {(reached - start) / (end - start):.0%} through its "
+                f"{schedule.get('decay_type', 'own')} decay, and the "
                 f"cooldown starts again from optimizer.lr = {lr:g}",
                 "to avoid the jump, set it to the run's last rate",
             )

@@ -17,7 +17,7 @@ import msgspec
 import xxhash
 
 from torchtitan_diloco.checkpoint.commit_marker import Files, complete_checkpoints
-from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.dump import drop_unwritable, shown
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.diloco import DataConfig
 from torchtitan_diloco.config.schema.fields import as_data
@@ -122,6 +122,8 @@ class ModelRecord:
             return given or RunConfig()
         trained = msgspec.convert(self.settings, RunConfig)
         trained.model.hf_assets_path = str(folder / TOKENIZER)
+        if "flavor_version" not in self.settings.get("model", {}):  # before 0.9.0
+            trained.model.flavor_version = "0.3"
         if given is None:
             return trained
         config = replace(deepcopy(given), model=trained.model, semi_sync=trained.semi_sync)
@@ -136,7 +138,7 @@ def recorded_settings(config: RunConfig) -> dict[str, Any]:
     from torchtitan_diloco.data.tokens.listing import only_token_files
 
     sections = ("model", "training", "data", "validation", "semi_sync", "lr_scheduler")
-    return {
+    settings = {
         "pretokenized": only_token_files(config),
         BOS: trains_with_bos(config),
         "job": {"base": config.job.base, "edition": config.job.edition},
@@ -144,6 +146,8 @@ def recorded_settings(config: RunConfig) -> dict[str, Any]:
         "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
         **{name: as_data(getattr(config, name)) for name in sections},
     }
+    drop_unwritable(settings, config)
+    return settings
 
 
 def trained_with_bos(record: ModelRecord | None, config: RunConfig) -> bool | None:

@@ -13,8 +13,11 @@ import tyro
 
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
 from torchtitan_diloco.cli.export import AverageOption, is_export, select
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
+
+TOP_K = 50
 
 
 @dataclass(kw_only=True, slots=True)
@@ -23,6 +26,7 @@ class Generate:
 
     The command exports the model to $TMPDIR and runs it with `transformers`, on a GPU if there is one. For a large model or
     many prompts, export once and give that folder. Of the model's generation_config.json, only the special tokens apply.
+    A model or tokenizer of your own that `transformers` lacks runs as in training, without a key-value cache.
     """
 
     run: Annotated[Path, tyro.conf.Positional, shown("RUN")]
@@ -54,19 +58,28 @@ def generate(options: Generate) -> str:
         raise UserError(f"--max-new-tokens: must be at least 1, not {options.max_new_tokens}")
     if not 0 <= options.temperature < math.inf:
         raise UserError(f"--temperature: must be a number of at least 0, not {options.temperature}")
-    if find_spec("transformers") is None:
-        raise UserError(
-            'generate needs transformers; run `pip install -c constraints.txt ".[transformers]"` in the checkout'
-        )
     if is_export(options.run):
         if (options.island, options.step, options.average) != (None, None, None):
             raise UserError(
                 f"--average, --island and --step: {options.run} is an export of one model; leave them out"
             )
+        _require_transformers()
         return _continue(options.run, options)
     chosen, config = select(options.run, None, options.island, options.step, False, options.average)
     if chosen.earlier:
         print(f"reading {chosen.describe()}", file=sys.stderr, flush=True)
+    record = chosen.record(tokenizer=False)
+    if is_user_base((record.config(chosen.folder, config) if record else config).job.base):
+        from torchtitan_diloco.titan import cpu
+
+        cpu.install()
+        from torchtitan_diloco.export.generate import continue_text
+
+        settings = (options.max_new_tokens, options.temperature, TOP_K, options.seed % (1 << 64))
+        with interruptible():
+            if (text := continue_text(chosen, config, options.prompt, *settings)) is not None:
+                return text
+    _require_transformers()
     from torchtitan_diloco.export import export
 
     with interruptible(), TemporaryDirectory(prefix="torchtitan-diloco-") as scratch:
@@ -74,6 +87,13 @@ def generate(options: Generate) -> str:
         for warning in export(chosen, config, folder, "hf", "float32").warnings:
             print(f"warning: {warning}", file=sys.stderr)
         return _continue(folder, options)
+
+
+def _require_transformers() -> None:
+    if find_spec("transformers") is None:
+        raise UserError(
+            'generate needs transformers; run `pip install -c constraints.txt ".[transformers]"` in the checkout'
+        )
 
 
 def _continue(folder: Path, options: Generate) -> str:
@@ -96,7 +116,9 @@ def _continue(folder: Path, options: Generate) -> str:
     model.generation_config = transformers.GenerationConfig(
         bos_token_id=inherited.bos_token_id, eos_token_id=inherited.eos_token_id
     )
-    sampling = {"temperature": options.temperature, "top_k": 50, "top_p": 1.0} if options.temperature else {}
+    sampling = (
+        {"temperature": options.temperature, "top_k": TOP_K, "top_p": 1.0} if options.temperature else {}
+    )
     torch.manual_seed(options.seed % (1 << 64))
     (ids,) = model.generate(
         **tokenizer(options.prompt, return_tensors="pt").to(model.device),

@@ -2,13 +2,17 @@
 
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
+from functools import reduce
 from typing import Any
 
 import tomli_w
 
 from torchtitan_diloco.config.parsing.expansion import escape_paths
-from torchtitan_diloco.config.schema.fields import keys, kinds
+from torchtitan_diloco.config.parsing.values import WrongValue, check_value
+from torchtitan_diloco.config.schema.catalog import base_values
+from torchtitan_diloco.config.schema.fields import get, keys, kinds
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.outer.plugin_options import is_option
 
 ABSENT = "none"
@@ -24,11 +28,24 @@ def to_toml(config: RunConfig) -> str:
     config = deepcopy(config)
     escape_paths(config)
     document = _plain(config, keep_absent=bool(config.job.base) or config.job.edition > 1)
+    drop_unwritable(document, config)
     if config.islands:
         del document["island"]["id"]
     else:
         del document["islands"]
     return tomli_w.dumps(document)
+
+
+def drop_unwritable(document: dict[str, Any], config: RunConfig) -> None:
+    """Remove the values that only the user's job.base can give, such as its optimizer's name. It gives them again."""
+    for key, value in base_values(config.job.base).items() if is_user_base(config.job.base) else ():
+        *parents, leaf = key.split(".")
+        table = reduce(lambda node, name: node.get(name, {}), parents, document)
+        try:
+            check_value(keys()[key], ABSENT if value is None else value)
+        except WrongValue:
+            if get(config, key) == value:
+                table.pop(leaf, None)
 
 
 def _plain(value: Any, *, keep_absent: bool) -> Any:

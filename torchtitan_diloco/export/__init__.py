@@ -60,11 +60,13 @@ def export(
     trained, kind = TrainedModel.of(checkpoint, config), getattr(torch, dtype)
     done = Exported(0, notes=trained.notes(config))
     model, config, chat = trained.model, trained.config, trained.identity.get("training.chat_encoding")
-    if form is None and not model.fits_hf():
+    foreign = trained.not_in_transformers() if form in (None, "hf") else ""
+    if foreign and form == "hf":
+        raise UserError(f"--format: {foreign}; give --format safetensors, or dcp")
+    if form is None and (foreign or not model.fits_hf()):
         form = "safetensors"
-        done.notes.append(
-            "the format is safetensors, because --format hf cannot hold every tensor of this model"
-        )
+        reason = foreign or "--format hf cannot hold every tensor of this model"
+        done.notes.append(f"the format is safetensors, because {reason}")
     done.format = form = form or "hf"
     if form == "hf" and (
         chat == EARLIER or (not trained.identity and not config.data.sources and chat_file(config.training))

@@ -11,11 +11,12 @@ import torch.distributed.checkpoint as dcp
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
 from torchtitan_diloco.checkpoint.model_record import trained_with_bos
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.config.tokenizer import own_tokenizer, tokenizer_folder
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
 from torchtitan_diloco.data.reading.run_sources import CORPORA, recorded_placement
 from torchtitan_diloco.data.reading.samples import reopen
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
+from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.export.trained import TrainedModel
@@ -24,6 +25,7 @@ from torchtitan_diloco.outer.amendments import WEIGHTS
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.scoring import Scorer
+from torchtitan_diloco.titan.translate import own_loss
 
 logger = logging.getLogger(__name__)
 
@@ -57,8 +59,15 @@ def evaluate_mixture(
     for note in trained.notes(config):
         logger.warning("note: %s", note)
     model, config = trained.model, trained.config
-    tokenizer = tokenizer_folder(config.model.hf_assets_path)
     settings = trained.record.settings if trained.record else {}
+    if not (trained.has_sources or is_token_source(data.corpus)) and (name := own_tokenizer(config)):
+        raise UserError(
+            f"{data.setting}: a prepared corpus does not have the token ids of {name}, which the model was trained "
+            "with; give token files that this tokenizer has made, or read the run's own validation in `status`"
+        )
+    if loss := own_loss(config.job.base):
+        logger.warning("note: eval reports the cross-entropy, whereas the run's validation reports %s", loss)
+    tokenizer = tokenizer_folder(config.model.hf_assets_path)
     if data.corpus:
         data = replace(data, bos=trained_with_bos(trained.record, config))
     else:

@@ -1,7 +1,6 @@
 """Build TorchTitan's state dict from the model, one block at a time."""
 
 from collections.abc import Iterator
-from copy import deepcopy
 from typing import Any
 
 import torch
@@ -17,11 +16,12 @@ from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint
 from torchtitan_diloco.semi_sync.partition import partition
-from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.build import build_model
 from torchtitan_diloco.titan.param_groups import group_numbers
 from torchtitan_diloco.titan.tensors import canonical_layout
 from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.titan.warm_start import unknown_to_hf
+from torchtitan_diloco.units import first_names
 
 Part = dict[str, torch.Tensor]
 """Some entries of a state dict."""
@@ -32,17 +32,15 @@ class BlankModel:
 
     def __init__(self, config: RunConfig) -> None:
         """Build the model. Raises UserError if it is unknown."""
-        config = deepcopy(config)
-        config.model.converters = []  # converters need specific hardware and do not affect names
         self._semi_sync = config.semi_sync
-        self.spec = run_model(config)
-        with torch.device("meta"):
-            self._model: nn.Module = self.spec.model.build()
+        self.spec, self.architecture, self._model = build_model(config)
         if V04:
             from torchtitan_diloco.titan.v04.stored_state import StoredFormat
 
             self._format = StoredFormat([self._model])
-        self._has_integers = not all(t.is_floating_point() for t in self._model.state_dict().values())
+        self._has_integers = not all(
+            t.is_floating_point() for t in self._model.state_dict().values() if torch.is_tensor(t)
+        )
         self.frozen = frozen.freeze([self._model], config.model.freeze)
         parameters = list(canonical_tensors([self._model]))
         self.specs = [TensorSpec(name, tuple(tensor.shape), tensor.dtype) for name, tensor in parameters]
@@ -64,15 +62,27 @@ class BlankModel:
         return self._format.store(part) if V04 else part
 
     def _blocks(self) -> Iterator[tuple[str, nn.Module]]:
-        """Yield (prefix, module) for each layer and each other top-level module."""
-        for name, child in self._model.named_children():
+        """Yield (prefix, module) for each layer, each other top-level module, and the tensors outside of those."""
+        yield from _own_tensors("", self._model)
+        for name, child in _children(self._model):
             if isinstance(child, nn.ModuleDict | nn.ModuleList):
-                yield from ((f"{name}.{key}.", block) for key, block in child.named_children())
+                yield from _own_tensors(f"{name}.", child)
+                yield from ((f"{name}.{key}.", block) for key, block in _children(child))
             else:
                 yield f"{name}.", child
 
+    def module_classes(self) -> set[type]:
+        return {type(module) for module in self._model.modules()}
+
     def global_parameters(self, checkpoint: Checkpoint) -> Iterator[Part]:
         """Verify a checkpoint and return its global parameters, block by block. Raises UserError."""
+        covered = {name for prefix, block in self._blocks() for name in block.state_dict(prefix=prefix)}
+        extra = {name for name, value in self.blank.items() if not torch.is_tensor(value)}
+        if names := sorted(extra | (covered ^ self.blank.keys())):
+            raise UserError(
+                f"RUN: {first_names(names, 3)} cannot be read, because get_extra_state or a state-dict hook of the model "
+                "in job.base makes it; load the island's checkpoint with TorchTitan instead"
+            )
         omitted = self.frozen if frozen.MARK in checkpoint.outer else set()
         partial = omitted or self._has_integers  # anchors hold floating-point tensors only
         whole = checkpoint.with_model() if partial else checkpoint
@@ -114,10 +124,8 @@ class BlankModel:
     def loaded(self, checkpoint: Checkpoint) -> Iterator[Part]:
         """Yield the island's saved parameters block by block, for checkpoints without anchors."""
         stored_keys(str(checkpoint.folder), "RUN")
-        for prefix, _ in self._blocks():
-            part = {
-                n: torch.empty_like(t, device="cpu") for n, t in self.blank.items() if n.startswith(prefix)
-            }
+        for prefix, block in self._blocks():
+            part = {n: torch.empty_like(self.blank[n], device="cpu") for n in block.state_dict(prefix=prefix)}
             stored = self.stored(part)
             dcp.load(stored, checkpoint_id=str(checkpoint.folder), no_dist=True)
             yield self._format.restore(stored, part) if V04 else stored
@@ -128,7 +136,7 @@ class BlankModel:
             raise UserError(
                 "--format: this model has no state_dict_adapter; give --format safetensors, or dcp"
             )
-        return self.spec.state_dict_adapter(self.spec.model, None)
+        return self.spec.state_dict_adapter(self.architecture, None)
 
     def fits_hf(self) -> bool:
         """Return whether Hugging Face's format has a name for every tensor of the model."""
@@ -140,3 +148,18 @@ class BlankModel:
         lost = unknown_to_hf(self.adapter(), self.blank)
         parameters = self.stored({name: self.blank[name] for name in lost if name not in buffers})
         return [*parameters], [*self.stored({name: self.blank[name] for name in lost if name in buffers})]
+
+
+def _children(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """Unlike ``named_children``, yield a shared module under each of its names, as the state dict does."""
+    return ((name, child) for name, child in module._modules.items() if child is not None)
+
+
+def _own_tensors(prefix: str, module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """Yield a block with the parameters and buffers of ``module`` itself, if the state dict has any."""
+    block = nn.Module()
+    block._parameters = module._parameters
+    block._buffers = module._buffers
+    block._non_persistent_buffers_set = module._non_persistent_buffers_set
+    if block.state_dict():
+        yield prefix, block

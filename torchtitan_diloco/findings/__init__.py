@@ -35,7 +35,13 @@ class Purpose:
         return replace(self, skips=(*self.skips, *(each for each in checks.ALL if each not in self.stops_at)))
 
 
-_FATAL_ANYWHERE = (checks.tensors, checks.raw_sources, checks.added_edition, checks.initial_weights)
+_FATAL_ANYWHERE = (
+    checks.tensors,
+    checks.raw_sources,
+    checks.added_edition,
+    checks.initial_weights,
+    checks.own_code,
+)
 _BEFORE_A_JOB = (checks.island_files, checks.hub_files, checks.corpus_options, checks.stored_run)
 """The checks that are left to the command that queues or starts a job, or to the job itself."""
 
@@ -61,10 +67,12 @@ TRAINER = Purpose(
         checks.corpora,
         checks.callbacks,
         checks.branch,
+        checks.own_code,
         checks.initial_weights,
     )
 )
-"""Nothing stops a job that has waited in a queue. The trainer has opened its files, and reports on a branch itself."""
+"""Nothing stops a job that has waited in a queue. The trainer has opened its files, and reports on a branch and
+on the user's code itself."""
 
 
 def check(

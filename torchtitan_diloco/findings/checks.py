@@ -13,6 +13,7 @@ from torchtitan_diloco.config.folders import LAUNCH_RECORD, island_folder, run_f
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island, island_configs
 from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.lighthouse import is_queued
 from torchtitan_diloco.config.validation.merging import merging_warnings
@@ -176,6 +177,15 @@ def software(run: Subject) -> Iterable[str]:
     return ()
 
 
+def own_code(run: Subject) -> Iterator[str]:
+    """Name what islands change in the config of the user's function, and refuse what its components cannot do."""
+    if is_user_base(run.config.job.base):
+        from torchtitan_diloco.configure import own_code_findings
+
+        for view in run.views:
+            yield from own_code_findings(view)
+
+
 def tensors(run: Subject) -> Iterator[str]:
     """Check the model's shape, frozen modules, parameter groups and fragments."""
     yield from _errors(run.wrong_names)
@@ -285,6 +295,7 @@ ALL: tuple[Check, ...] = (
     software,
     tensors,
     model_limits,
+    own_code,
     raw_sources,
     corpora,
     corpus_options,

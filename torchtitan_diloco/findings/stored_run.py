@@ -19,7 +19,7 @@ from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_checkpoint
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.tokenizer import tokenizer_digest
+from torchtitan_diloco.config.tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.validation.consistency import (
     MANIFEST,
     agreed_settings,
@@ -153,7 +153,7 @@ def _known_settings(config: RunConfig, corpora: Identities, at_site: bool) -> di
     """Return as many of the settings that the island sends to its hub as this machine can tell."""
     known = _shared_settings(config)
     with suppress(UserError, OSError):
-        known |= {"model.tokenizer": tokenizer_digest(config.model.hf_assets_path)} if at_site else {}
+        known |= {"model.tokenizer": run_tokenizer_digest(config)} if at_site else {}
     if config.data.sources:
         known["data.shared"] = config.data.shared
         with suppress(KeyError):

@@ -25,7 +25,9 @@ class StepSkipper:
         self._is_bad, self._skipped = torch.zeros((), device=device), torch.zeros((), device=device)
         self._hidden: list[tuple[dict[str, Any], list[torch.Tensor]]] = []
         for optimizer in replica.optimizers:
-            if all(group.get("fused") for group in optimizer.param_groups):
+            # TorchTitan passes "fused" to a user's optimizer too, which need not know ``found_inf``.
+            is_adam = isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
+            if is_adam and all(group.get("fused") for group in optimizer.param_groups):
                 optimizer.found_inf = self._is_bad  # type: ignore[attr-defined]
             else:
                 optimizer.register_step_pre_hook(self._hide_parameters)

@@ -20,7 +20,7 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import tokenizer_digest
+from torchtitan_diloco.config.tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.config.validation.warnings import notes
@@ -58,7 +58,7 @@ from torchtitan_diloco.outer.slots import own_steps
 from torchtitan_diloco.process import adopt_orphans
 from torchtitan_diloco.user_command import require_program
 
-DEVICE_DEFAULTS = ("training.mixed_precision_param",)
+DEVICE_DEFAULTS = ("training.mixed_precision_param", "compile.enable")
 """Settings that the trainer adapts to the device unless the user sets them."""
 
 
@@ -100,7 +100,7 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
     from torchtitan_diloco.data.reading.run_sources import identities, open_sources
     from torchtitan_diloco.data.reading.samples import require_embeddings
 
-    tokenizer = tokenizer_digest(config.model.hf_assets_path)
+    tokenizer = run_tokenizer_digest(config)
     manifests: dict[str, str] = {}  # path -> digest
     for number in ranks:
         view = for_island(config, number)

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from torchtitan_diloco.outer.first_sequence import same_data
+
 Identity = Mapping[str, Any]
 
 _PREFIX = "the model's identity is "
@@ -42,7 +44,13 @@ def changed(one: Identity, other: Identity) -> list[str]:
 def with_identities(
     mine: Mapping[str, Any], theirs: Mapping[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return two islands' settings, with the differences between their identities as further settings."""
+    """Return two islands' settings, with the differences between their identities as further settings.
+
+    A first sequence that they have in common becomes a differing setting too.
+    """
     one, other = identity_in(mine), identity_in(theirs)
     names = changed(one, other)
-    return {**mine, **{n: one[n] for n in names}}, {**theirs, **{n: other[n] for n in names}}
+    return {**mine, **{n: one[n] for n in names}, **same_data(mine, theirs)}, {
+        **theirs,
+        **{n: other[n] for n in names},
+    }

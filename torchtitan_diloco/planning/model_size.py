@@ -1,7 +1,6 @@
 """Count a model's parameters and FLOPs, without importing torch where its shape is known."""
 
 import re
-from dataclasses import replace
 from functools import lru_cache
 
 from torchtitan_diloco.config.schema.catalog import flavor_shape
@@ -90,7 +89,7 @@ def _built(config: RunConfig) -> tuple[int, int]:
 
     cpu.install()
     with without_hardware():
-        model = run_model(replace(config, model=replace(config.model, converters=[]))).model
+        model = run_model(config, converts=False).model
     if V04:
         from torchtitan_diloco.titan.v04.differences import size_of
 

@@ -8,9 +8,10 @@ from tempfile import mkstemp
 
 from torchtitan_diloco.assets import PREFIX
 from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.catalog import own_component
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
-from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.config.tokenizer import lacks_tokenizer_files, tokenizer_folder
 from torchtitan_diloco.errors import os_reason
 from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.preflight.rows import Probe, Row
@@ -21,14 +22,17 @@ BRING = "copy it here (`torchtitan-diloco data push`), or correct the path"
 
 def place_probes(config: RunConfig) -> list[Probe]:
     """Build the path probes for the island configured by ``config``."""
-    probes = [_tokenizer(config), *(_corpus(config, i) for i in range(len(config.data.sources)))]
+    probes = [] if lacks_tokenizer_files(config) else [_tokenizer(config)]
+    probes += [_corpus(config, i) for i in range(len(config.data.sources))]
+    # Only the user's own loader knows what its dataset and its path mean.
+    is_known = not (config.data.sources or own_component(config.job.base, "dataloader"))
     for build, path in (
         (partial(_initial_checkpoint, config), config.checkpoint.initial_load_path),
-        (_dataset_files, None if config.data.sources else config.training.dataset_path),
+        (_dataset_files, config.training.dataset_path if is_known else None),
     ):
         if path and "://" not in path and not path.startswith(PREFIX):
             probes.append(build(path))
-    if not config.data.sources and not config.training.dataset_path and is_dataset(config.training.dataset):
+    if is_known and not config.training.dataset_path and is_dataset(config.training.dataset):
         probes.append(_dataset(config.training.dataset))
     return [*probes, _run_folder(config)]
 

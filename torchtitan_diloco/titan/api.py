@@ -15,10 +15,10 @@ require_supported_pair()
 if TYPE_CHECKING or not V04:
     from torchtitan.components import metrics
     from torchtitan.components.checkpointer import CheckpointManager
-    from torchtitan.components.dataloader import BaseDataLoader
+    from torchtitan.components.dataloader import BaseDataLoader, DataloaderExhaustedError
     from torchtitan.components.metrics import LoggerContainer, MetricsProcessor
     from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
-    from torchtitan.components.validate import Validator
+    from torchtitan.components.validate import BaseValidator, Validator
     from torchtitan.distributed import ParallelDims
     from torchtitan.protocols.model_spec import ModelSpec
     from torchtitan.protocols.module import Module
@@ -28,7 +28,9 @@ else:
     # Grain warns at import that JAX is missing.
     logging.getLogger("absl").addFilter(lambda record: "jax profiler" not in str(record.msg))
 
+    from torchtitan.components.data.loader import DataloaderExhaustedError
     from torchtitan.components.optim import LRSchedulersContainer, OptimizersContainer
+    from torchtitan.components.validator import BaseValidator
     from torchtitan.distributed import ParallelismContext as ParallelDims
     from torchtitan.models.base.module import Module
     from torchtitan.observability import metrics
@@ -51,7 +53,9 @@ __all__ = [
     "DATA_PARALLEL",
     "DIMS",
     "BaseDataLoader",
+    "BaseValidator",
     "CheckpointManager",
+    "DataloaderExhaustedError",
     "LRSchedulersContainer",
     "LoggerContainer",
     "MetricsProcessor",

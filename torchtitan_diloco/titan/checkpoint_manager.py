@@ -333,7 +333,8 @@ class IslandCheckpointManager(WarmStart):
         self.has_only_final_model = True
         self.has_weights = ".metadata" in seal.files
         self.exclude_from_loading = [name for name in self.states if name != MODEL]
-        self.states[TRAIN_STATE].load_state_dict({"step": seal.step, "ntokens_seen": 0})
+        trainer = self.states[TRAIN_STATE]  # a user's trainer may have further entries
+        trainer.load_state_dict(trainer.state_dict() | {"step": seal.step, "ntokens_seen": 0})
         self._step = seal.step
         return self.has_weights and bool(super()._load(-1))
 
@@ -411,14 +412,21 @@ class IslandCheckpointManager(WarmStart):
                 keys = names_in(checkpoint_id)
             if OPTIMIZER in state_dict and lacks_moments(keys):
                 del state_dict[OPTIMIZER]
-        if self.began_with is None and isinstance(data := state_dict.get(DATALOADER), RankData):
-            data.keep_parts(keys)
+        data = state_dict.get(DATALOADER)
+        if self.began_with is None and isinstance(data, RankData) and not data.keep_parts(keys):
+            del state_dict[DATALOADER]
         try:
             with checkpoint_group(self.pg):
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
+        except AssertionError as error:
+            if "dp_degree is inconsistent" not in str(error):  # as TorchTitan's loaders word it
+                raise
+            raise _unfit_loader(checkpoint_id, str(error)) from error
         except CheckpointException as error:
             stored_keys(checkpoint_id, "checkpoint.folder")  # raises if the metadata is the cause
             rank, what = first_failure(error)
+            if f"{DATALOADER}." in what:
+                raise _unfit_loader(checkpoint_id, what) from error
             raise UserError(
                 f"checkpoint.folder: {checkpoint_id} does not fit this model, optimizer and data (rank {rank}: {what}); "
                 "restore the previous settings, or choose another job.name"
@@ -451,3 +459,12 @@ class IslandCheckpointManager(WarmStart):
             raise UserError(
                 f"checkpoint.folder: the outer state of step-{step} does not fit: {error}"
             ) from error
+
+
+def _unfit_loader(checkpoint_id: str, reason: str) -> UserError:
+    return UserError(
+        f"checkpoint.folder: the data position in {checkpoint_id} does not fit this loader or number of ranks "
+        f"({reason.rstrip('.')}); restore the previous ones, or read the data from its beginning with "
+        'checkpoint.exclude_from_loading = ["dataloader"]. With data.loader_ranks, your own loader resumes on any '
+        "number of ranks"
+    )

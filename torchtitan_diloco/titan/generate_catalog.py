@@ -26,8 +26,8 @@ from torchtitan_diloco.config.schema.titan_names import (
     text_models,
 )
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.titan.model_registry import comm_backend, families, flavors, spec_builder
+from torchtitan_diloco.titan.own_classes import class_of, is_own, overridden
 from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
 _SECTIONS = {"profiling": "profiler", "validation": "validator"}
@@ -41,6 +41,8 @@ _OWN = {
     "optimizer.param_groups",  # TorchTitan's field of that name holds complete optimizers
     "loss.num_chunks",  # if absent, the base's count is reduced to a divisor of the sequence length
 }
+HYPERPARAMETERS = ("lr", "beta1", "beta2", "eps", "weight_decay")
+"""The keys of [optimizer] that are arguments of the optimizer."""
 
 
 def _v04() -> Any:
@@ -59,16 +61,17 @@ def base_functions() -> dict[str, Callable[[], Any]]:
     return found
 
 
-def base_config(name: str, parallelism: ParallelismConfig | None = None) -> Any:
+def base_config(name: str, parallelism: ParallelismConfig | None = None, as_03: bool = False) -> Any:
     """A fresh ``Trainer.Config`` from the function that job.base names.
 
     On TorchTitan 0.4, the result of `v04.bases.builtin_base` or `call_recipe` for an island with ``parallelism``.
+    With ``as_03``, the user's function there gets TorchTitan's flavors as 0.3 defines them.
 
     Raises:
         UserError: no such function, or a package or file that it needs is missing on this machine.
     """
     if is_user_base(name):
-        return user_config(name, parallelism)
+        return user_config(name, parallelism, as_03)
     function = partial(_v04().builtin_base, name, parallelism) if V04 else base_functions().get(name)
     if function is None:
         raise UserError(f'job.base: TorchTitan has no config function "{name}"')
@@ -78,21 +81,20 @@ def base_config(name: str, parallelism: ParallelismConfig | None = None) -> Any:
         raise UserError(f'job.base = "{name}": {e} (refused by TorchTitan)') from e
 
 
-def user_config(name: str, parallelism: ParallelismConfig | None = None) -> Any:
+def user_config(name: str, parallelism: ParallelismConfig | None = None, as_03: bool = False) -> Any:
     """Call the user's config function "module:function". Raises UserError if it fails or its result is unusable."""
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
     from torchtitan.models.common.decoder import Decoder
-    from torchtitan.trainer import Trainer
+
+    from torchtitan_diloco.titan.own_base import call_function
 
     try:
-        function = pkgutil.resolve_name(name)
+        function = partial(call_function, name, pkgutil.resolve_name(name))
         if V04:
-            return _v04().call_recipe(name, function, parallelism)
-        # TorchTitan warns of its own default, and the function is called many times.
-        with without_message("initial_load_model_only=True has no effect"):
-            config = function()
+            return _v04().call_recipe(name, function, parallelism, as_03=as_03)
+        config = function()
     except UserError:
         raise
     except ModuleNotFoundError as e:
@@ -107,22 +109,23 @@ def user_config(name: str, parallelism: ParallelismConfig | None = None) -> Any:
     except Exception as e:  # the user's code can raise anything
         frame = traceback.extract_tb(e.__traceback__)[-1]
         raise UserError(f'"{name}" failed at {frame.filename}:{frame.lineno}: {type(e).__name__}: {e}') from e
-    if type(config) is not Trainer.Config:
-        raise UserError(f'"{name}" must return a Trainer.Config, not {type(config).__qualname__}')
     if not isinstance(getattr(config.model_spec, "model", None), Decoder.Config):
         raise UserError(f'"{name}" must set model_spec to a model derived from Decoder')
-    if not config.optimizer.param_groups:
+    if is_own(config.optimizer):
+        return config
+    if not (config.optimizer.param_groups or config.override.imports):
         raise UserError(f'"{name}" must set optimizer, for instance to default_adamw()')
-    if any(group.optimizer_name == "Muon" for group in config.optimizer.param_groups):
+    if not config.override.imports and any(g.optimizer_name == "Muon" for g in config.optimizer.param_groups):
         raise UserError(
             f'"{name}" has a Muon parameter group; set optimizer.name = "Muon" in the file instead'
         )
-    for part in ("optimizer", "lr_scheduler", "checkpoint", "metrics", "validator", "profiler"):
-        if not type(getattr(config, part)).__module__.startswith("torchtitan."):
-            raise UserError(
-                f'"{name}" has a custom {part} class, which is not supported; use the standard one'
-            )
     return config
+
+
+def overriding_class(base: str, component: str) -> str:
+    """Return the name of a component's class in the user's function if it overrides a method, and otherwise ""."""
+    kind = class_of(getattr(user_config(base), component))
+    return kind.__name__ if overridden(kind) else ""
 
 
 def values_of(config: Any) -> dict[str, Any]:
@@ -144,10 +147,14 @@ def values_of(config: Any) -> dict[str, Any]:
         if "." not in section and target is not None:
             shared = {f.name for f in fields(table)} & {f.name for f in fields(target)}
             found |= {f"{section}.{name}": getattr(target, name) for name in shared}
-    for section, loader in (("training", config.dataloader), ("validation", config.validator.dataloader)):
-        names = {f.name for f in fields(loader)}
+    loaders = {"training": config.dataloader, "validation": getattr(config.validator, "dataloader", None)}
+    for section, loader in loaders.items():
+        names = {f.name for f in fields(loader)} if loader else set()
         for name in names & {"dataset", "dataset_path"}:
-            found[f"{section}.{name}"] = getattr(loader, name)
+            if isinstance(value := getattr(loader, name), str | None):  # a user's loader may take a list
+                found[f"{section}.{name}"] = value
+        if loader and is_own(loader):  # without a name, a path that ends in .jsonl would select conversations
+            found[f"{section}.dataset"] = found.get(f"{section}.dataset") or class_of(loader).__name__
         for name in names & {f.name for f in fields(sections()[f"{section}.dataloader"])}:
             found[f"{section}.dataloader.{name}"] = getattr(loader, name)
     fqns = getattr(config.activation_checkpoint, "force_recompute_mm_shapes_by_fqns", None)
@@ -155,7 +162,9 @@ def values_of(config: Any) -> dict[str, Any]:
         found["activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns"] = fqns
     if found["parallelism.context_parallel_load_balancer"] is None:
         found["parallelism.context_parallel_load_balancer"] = "none"
-    found |= optimizer_values(config.optimizer.param_groups[-1])
+    if groups := config.optimizer.param_groups:
+        found = optimizer_values(groups[-1]) | found  # a user's container may have a field such as lr
+    found |= validator_values(config.validator)
     return {key: found[key] for key in keys() if key in found and key not in _OWN}
 
 
@@ -164,21 +173,31 @@ def optimizer_values(group: Any) -> dict[str, Any]:
     decay = 0.0 if group.optimizer_name == "Adam" else 0.01
     torch_defaults = {"lr": 1e-3, "betas": (0.9, 0.999), "eps": 1e-8, "weight_decay": decay}
     options = torch_defaults | group.optimizer_kwargs
-    return {
-        "optimizer.name": group.optimizer_name,
-        "optimizer.lr": options["lr"],
-        "optimizer.beta1": options["betas"][0],
-        "optimizer.beta2": options["betas"][1],
-        "optimizer.eps": options["eps"],
-        "optimizer.weight_decay": options["weight_decay"],
-    }
+    return hyperparameter_values(group.optimizer_name, options)
+
+
+def hyperparameter_values(name: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the [optimizer] values among an optimizer's arguments. A user's optimizer need not have Adam's."""
+    values = options | dict(zip(("beta1", "beta2"), options.get("betas") or (), strict=False))
+    numbers = {key: values[key] for key in HYPERPARAMETERS if isinstance(values.get(key), int | float)}
+    return {f"optimizer.{key}": value for key, value in {"name": name, **numbers}.items()}
+
+
+def validator_values(validator: Any) -> dict[str, Any]:
+    """Return the value that keeps an edition from sampling the data of a validator that reads its own."""
+    if not (validator and is_own(validator)):
+        return {}
+    from torchtitan_diloco.titan.validation import reads_own_data
+
+    return {"validation.sequences": 0} if reads_own_data(validator) else {}
 
 
 def _ac_mode(section: Any) -> str:
-    from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
+    from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC
 
-    modes = {FullAC.Config: "full", MemoryBudgetAC.Config: "memory_budget", SelectiveAC.Config: "selective"}
-    return modes.get(type(section), "none")
+    # Any other policy recomputes a selection of its own.
+    modes = {type(None): "none", FullAC.Config: "full", MemoryBudgetAC.Config: "memory_budget"}
+    return next((mode for kind, mode in modes.items() if isinstance(section, kind)), "selective")
 
 
 @contextmanager

@@ -97,5 +97,5 @@ def _place(config: Any, placement: Placement) -> None:
     config.agreement.pop(HELD_OUT_FROM, None)
     if placement != "end":
         config.agreement[HELD_OUT_FROM] = placement
-    if isinstance(config.validator.dataloader, HeldOutLoader.Config):
+    if isinstance(getattr(config.validator, "dataloader", None), HeldOutLoader.Config):
         config.validator.dataloader.data.placement = placement

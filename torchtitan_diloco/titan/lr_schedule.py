@@ -3,7 +3,19 @@
 from collections.abc import Callable
 from functools import partial
 
+from torch.optim.lr_scheduler import LambdaLR
+
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.api import LRSchedulersContainer
+
+
+def require_lambda_schedule(schedulers: LRSchedulersContainer) -> None:
+    """Raise UserError unless the rate is a function of the step, which an island needs to skip or go back."""
+    if not all(isinstance(each, LambdaLR) for each in getattr(schedulers, "schedulers", [None])):
+        raise UserError(
+            "job.base: its lr_scheduler does not use LambdaLR, so an island cannot move it to the run's step; return "
+            "LRSchedulersContainer(optimizers, lr_lambda) from its build method"
+        )
 
 
 def hold_at_end(schedulers: LRSchedulersContainer, last: int) -> None:

@@ -1,6 +1,7 @@
 """TorchTitan's model spec from our [model], [quantize] and the expert-parallel backend. Imports TorchTitan lazily."""
 
 import importlib
+from dataclasses import replace
 from typing import Any
 
 from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape
@@ -15,20 +16,24 @@ from torchtitan_diloco.titan.model_registry import comm_backend, families, flavo
 from torchtitan_diloco.titan.version import V04
 
 
-def run_model(config: RunConfig) -> Any:
+def run_model(config: RunConfig, converts: bool = True) -> Any:
     """The model spec of a run: that of job.base, with its conversions, where the settings name the same model.
+
+    Without ``converts``, the same model comes without the conversions of model.converters.
 
     Raises:
         UserError: as `model_spec`, and as `generate_catalog.base_config`.
     """
-    if V04 and (problems := list(removed_models(config))):
+    plain = replace(config, model=replace(config.model, converters=[]))
+    if V04 and (problems := list(removed_models(config if converts else plain))):
         raise UserError("\n".join(problems))
-    base = base_config(config.job.base, config.parallelism) if config.job.base else None
+    as_03 = config.model.flavor_version == "0.3"
+    base = base_config(config.job.base, config.parallelism, as_03) if config.job.base else None
     if base is None or not is_model_of_base(config, base):
         return model_spec(
             config.model,
             config.parallelism.expert_parallel_comm_backend,
-            converters(config),
+            converters(config) if converts else [],
             config.parallelism,
         )
     return _sized(base.model_spec, config.model)

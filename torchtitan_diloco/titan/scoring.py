@@ -1,20 +1,22 @@
-"""Compute a model's loss in a single process, without a trainer or a process group."""
+"""Compute a model's loss, or sample from it, in a single process, without a trainer or a process group."""
 
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 import torch
 from torchtitan.tools import utils
 
-from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.titan import cpu
-from torchtitan_diloco.titan.api import Trainer
-from torchtitan_diloco.titan.translate import trainer_config
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.build import build_model
 from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.units import first_names
 
 if V04:
     from torchtitan_diloco.titan.v04.differences import attention_metadata
+else:
+    from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 
 
 class Scorer:
@@ -23,29 +25,21 @@ class Scorer:
     @torch.no_grad()
     def __init__(self, run: RunConfig, weights: Iterable[dict[str, torch.Tensor]]) -> None:
         """Build the model and load ``weights``, the parts of its state dict. Raises UserError."""
-        plain = RunConfig(
-            job=run.job,
-            model=replace(run.model, converters=[]),
-            training=TrainingConfig(
-                seq_len=run.training.seq_len, mixed_precision_param=run.training.mixed_precision_param
-            ),
-        )
-        config = trainer_config(Trainer.Config, plain)
-        cpu.adapt_config(config)
-        architecture = config.model_spec.model
-        if getattr(architecture, "mtp_layers", None):  # only the next token is scored
-            architecture.mtp_layers = []
-        if not V04:
-            architecture.update_from_config(config=config)
-        with (
-            torch.device("meta"),
-            utils.set_default_dtype(getattr(torch, config.training.mixed_precision_param)),
-        ):
-            self._model = architecture.build()
+        self._length = run.training.seq_len
+        _, architecture, model = build_model(run, to_run=True)
+        self._model: Any = model
+        # As in TorchTitan's trainer, other attention than these two gets no mask.
+        self._is_masked = V04 or any(architecture.traverse((FlexAttention.Config, VarlenAttention.Config)))
         self._model.to_empty(device=utils.device_type)
         self._model.init_weights(buffer_device=None)  # also ties weights and fills the RoPE cache
+        loaded: set[str] = set()
         for part in weights:
             self._model.load_state_dict(part, strict=False)
+            loaded |= part.keys()
+        if loaded and (missing := [name for name in self._model.state_dict() if name not in loaded]):
+            raise UserError(
+                f"RUN: the checkpoint lacks {first_names(missing, 3)} of the model; restore its code"
+            )
         self._model.eval()
 
     @torch.no_grad()
@@ -67,8 +61,19 @@ class Scorer:
     def logits(self, inputs: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
         """Return logits of shape (sequences, length, vocabulary)."""
         if not V04:
-            masks = self._model.get_attention_masks(positions=positions)
+            masks = self._model.get_attention_masks(positions=positions) if self._is_masked else None
             return self._model(inputs, positions=positions, attention_masks=masks)
         masks = attention_metadata(self._model, positions.flatten(), inputs.shape[1])
         logits = self._model(inputs.flatten(), positions=positions.flatten(), attention_metadata=masks)
         return logits.unflatten(0, inputs.shape)
+
+    def sample(self, prompt: Sequence[int], temperature: float, top_k: int) -> Iterator[int]:
+        """Yield the tokens that continue ``prompt``. Each takes a pass over at most one training sequence."""
+        ids = list(prompt)
+        while True:
+            inputs = torch.tensor([ids[-self._length :]], device=utils.device_type)
+            logits = self.logits(inputs, torch.arange(inputs.shape[1], device=inputs.device)[None])[0, -1]
+            likeliest = logits.float().topk(min(top_k, len(logits)))
+            place = torch.multinomial((likeliest.values / temperature).softmax(0), 1) if temperature else 0
+            ids.append(int(likeliest.indices[place]))
+            yield ids[-1]

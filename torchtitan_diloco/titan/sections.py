@@ -1,12 +1,15 @@
 """Fill TorchTitan's config dataclasses from TOML sections."""
 
-from dataclasses import fields
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.schema.fields import get
-from torchtitan_diloco.config.schema.run import CheckpointConfig, RunConfig
+from torchtitan_diloco.config.schema.run import CheckpointConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.generate_catalog import HYPERPARAMETERS
+from torchtitan_diloco.titan.own_classes import class_of, extended
 
 
 def config_class(component: type) -> Any:
@@ -24,10 +27,72 @@ def from_section(target: Any, section: Any, start: Any = None, **other: Any) -> 
     return target(**(values | other))
 
 
-def initial_load(checkpoint: CheckpointConfig) -> dict[str, Any]:
-    """TorchTitan takes only absolute paths and URIs, and warns about initial_load_model_only with nothing to load."""
+def kept_class(component: type, start: Any) -> Any:
+    """Return the config class of ``component``, on top of the class of job.base's config ``start``. Raises UserError."""
+    return config_class(component) if start is None else extended(config_class(component), type(start))
+
+
+def changed_keys(
+    config: RunConfig, before: Mapping[str, Any], section: str, names: Iterable[str]
+) -> dict[str, Any]:
+    """Return the values of these keys of a section that differ from those of job.base, which are in ``before``."""
+    default = RunConfig()
+    return {
+        name: get(config, key)
+        for name in names
+        if get(config, key := f"{section}.{name}") != before.get(key, get(default, key))
+    }
+
+
+def require_places(section: str, names: Iterable[str], places: Collection[str], component: str) -> None:
+    """Raise UserError if a component of job.base has no place for one of these keys of a section."""
+    for name in names:
+        if name not in places:
+            raise UserError(
+                f"{section}.{name}: {component} of job.base has no such setting; remove this key, and change the function"
+            )
+
+
+def with_values(start: Any, section: str, values: dict[str, Any]) -> Any:
+    """Return job.base's config ``start`` with the values of these keys of a section. Raises as `require_places`."""
+    require_places(section, values, [f.name for f in fields(start)], class_of(start).__name__)
+    return replace(start, **values) if values else start
+
+
+def adam_arguments(
+    section: OptimizerConfig, names: Iterable[str], betas: Sequence[float] = ()
+) -> dict[str, Any]:
+    """Return these keys of [optimizer] as an optimizer's arguments. Further ``betas`` than two are kept."""
+    arguments = {name: getattr(section, name) for name in names if not name.startswith("beta")}
+    if {"beta1", "beta2"}.intersection(names):
+        arguments["betas"] = (section.beta1, section.beta2, *betas[2:])
+    return arguments
+
+
+def optimizer_changes(
+    config: RunConfig, before: Mapping[str, Any], own: str, places: Collection[str]
+) -> list[str]:
+    """Return the keys of [optimizer] that differ from job.base's. Raises UserError if its optimizer cannot follow them.
+
+    Args:
+        own: The name of that optimizer if it is the user's, and otherwise "".
+        places: The arguments and fields of that optimizer.
+    """
+    changes = [*changed_keys(config, before, "optimizer", ("name", *HYPERPARAMETERS))]
+    if own:
+        betas = ("beta1", "beta2") if "betas" in places else ()
+        tables = ["param_groups"] if config.optimizer.param_groups else []
+        require_places("optimizer", [*changes, *tables], {*places, *betas} - {"param_groups"}, own)
+    return changes
+
+
+def initial_load(checkpoint: CheckpointConfig, keeps: bool = False) -> dict[str, Any]:
+    """TorchTitan takes only absolute paths and URIs, and warns about initial_load_model_only with nothing to load.
+
+    With ``keeps``, that setting stays as it is all the same, because it is the user's.
+    """
     path = checkpoint.initial_load_path
-    wanted = path is not None or checkpoint.initial_load_in_hf
+    wanted = keeps or path is not None or checkpoint.initial_load_in_hf
     return {
         "initial_load_path": path if path is None or "://" in path else str(Path(path).absolute()),
         "initial_load_model_only": checkpoint.initial_load_model_only and wanted,
@@ -37,9 +102,24 @@ def initial_load(checkpoint: CheckpointConfig) -> dict[str, Any]:
 def keeps_groups(config: RunConfig, groups: int, values: dict[str, Any]) -> bool:
     """Whether [optimizer] has the ``values`` of job.base's last parameter group. Raises UserError if it must."""
     same = all(get(config, key) == value for key, value in values.items())
-    if groups > 1 and not same:
+    if not same:
+        require_one_group(config, groups)
+    return same
+
+
+def require_one_group(config: RunConfig, groups: int) -> None:
+    """Raise UserError if job.base has more parameter groups than [optimizer] can change."""
+    if groups > 1:
         raise UserError(
             f'optimizer: job.base = "{config.job.base}" has {groups} parameter groups, which [optimizer] '
             "cannot change; remove name, lr, beta1, beta2, eps and weight_decay"
         )
-    return same
+
+
+def require_dataset(section: str, name: str, registered: Collection[str]) -> None:
+    """Raise UserError unless TorchTitan, or the module of job.base, has registered this dataset."""
+    if name.lower() not in registered:
+        raise UserError(
+            f'{section}.dataset: "{name}" is not among TorchTitan\'s DATASETS, which are {", ".join(registered)}; '
+            "register it in the module of job.base"
+        )

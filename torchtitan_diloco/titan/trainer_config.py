@@ -36,6 +36,8 @@ class IslandTrainerConfig(Trainer.Config):
     """When the island's job ends."""
     shared_data: bool = True
     """Whether all islands read the same dataset, which TorchTitan's loader then splits among them (data.shared)."""
+    loader_ranks: int = 0
+    """The data-parallel ranks that the loader is told each island has; 0 = it is not told the island (data.loader_ranks)."""
     freeze: list[str] = field(default_factory=list)
     """Modules that are not trained (model.freeze)."""
     pace_step_seconds: float = 0.0
@@ -66,3 +68,5 @@ class IslandTrainerConfig(Trainer.Config):
     """How the training data is encoded, if it is a file of conversations."""
     written: Annotated[frozenset[str], tyro.conf.Suppress] = frozenset()
     """Dotted keys that the user wrote, as opposed to defaults."""
+    base_notes: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
+    """What the island wraps, replaces or changes in the config of the user's function; empty without such a function."""

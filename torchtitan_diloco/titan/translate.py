@@ -4,17 +4,21 @@ TorchTitan is imported inside the functions: it costs seconds, and on a CPU the 
 """
 
 import math
+from dataclasses import fields
+from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.tokenizer import lacks_tokenizer_files, tokenizer_folder
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
-from torchtitan_diloco.titan.generate_catalog import base_config
+from torchtitan_diloco.titan.generate_catalog import base_config, values_of
 from torchtitan_diloco.titan.model import is_model_of_base, model_spec, run_model
-from torchtitan_diloco.titan.sections import config_class
+from torchtitan_diloco.titan.own_classes import class_of, extended, is_own
+from torchtitan_diloco.titan.sections import changed_keys, config_class, require_places
 from torchtitan_diloco.titan.version import V04
 
 __all__ = ["island_folder", "model_spec", "run_folder", "trainer_config"]
@@ -35,6 +39,9 @@ def trainer_config(
 ) -> Any:
     """An instance of ``cls``, a subclass of ``torchtitan.trainer.Trainer.Config``.
 
+    It starts from the config of job.base. Where that has a class of the user's, the result derives from that class, and
+    has the fields and the behaviour of ours too.
+
     Args:
         cls: Config class of the trainer.
         config: Checked configuration. Paths in it are resolved against the working directory.
@@ -51,6 +58,7 @@ def trainer_config(
 
     from torchtitan_diloco.titan.loss import with_z_loss
     from torchtitan_diloco.titan.tokenizer import Tokenizer
+    from torchtitan_diloco.titan.validation import OwnValidator, reads_own_data
 
     if V04:
         from torchtitan_diloco.titan.v04.translate import fill_fields
@@ -63,17 +71,16 @@ def trainer_config(
     if "model_spec" not in given:
         given["model_spec"] = run_model(config)
     if "hf_assets_path" not in given:
-        given["hf_assets_path"] = str(tokenizer_folder(c.model.hf_assets_path))
-
-    for name in ("tokenizer", "override") if base else ():
-        given.setdefault(name, getattr(base, name))
+        given["hf_assets_path"] = _assets_path(config)
+    if base and is_user_base(c.job.base):
+        cls = extended(cls, type(base.original if V04 else base))
     if "tokenizer" not in replace and (not base or type(base.tokenizer) is HuggingFaceTokenizer.Config):
         given["tokenizer"] = Tokenizer.Config()
     given.setdefault("dump_folder", str(island_folder(config)))
     if "loss" not in given:
         vocabulary = given["model_spec"].model.vocab_size
-        if base is not None and loss_cls is None and is_model_of_base(config, base):
-            given["loss"] = _with_vocabulary(base.loss, vocabulary)
+        if base and loss_cls is None and (is_model_of_base(config, base) or own_loss(c.job.base)):
+            given["loss"] = _with_vocabulary(base.loss, vocabulary, config, base)
         else:
             inner = config_class(loss_cls or CrossEntropyLoss)(global_vocab_size=vocabulary)
             given["loss"] = ChunkedLossWrapper.Config(loss_fn=inner)
@@ -92,13 +99,50 @@ def trainer_config(
         "validator": validator_cls,
         "profiler": profiler_cls,
     }
+    if validator_cls and base and base.validator and reads_own_data(base.validator):
+        classes["validator"] = OwnValidator
+        _require_validation_places(config, base)
     fill_fields(cls, config, base, classes, given)
+    for field in fields(cls) if base else ():
+        if field.init and hasattr(base, field.name):
+            given.setdefault(field.name, getattr(base, field.name))
     with refused_by_torchtitan():
         return cls(**given)
 
 
-def _with_vocabulary(loss: Any, size: int) -> Any:
-    """Adapt the loss of job.base to the configured vocabulary size."""
+def _assets_path(config: RunConfig) -> str:
+    """Return the tokenizer's folder. The user's function keeps its own spelling, and its tokenizer may need no files."""
+    path = config.model.hf_assets_path
+    if lacks_tokenizer_files(config):
+        return path
+    folder = tokenizer_folder(path)
+    return path if is_user_base(config.job.base) and folder == Path(path) else str(folder)
+
+
+def own_loss(base: str) -> str:
+    """Return the name of the loss class of job.base if it is the user's, and otherwise ""."""
+    if not is_user_base(base):
+        return ""
+    loss = base_config(base).loss
+    return next(
+        (class_of(each).__name__ for each in (getattr(loss, "loss_fn", loss), loss) if is_own(each)), ""
+    )
+
+
+def _with_vocabulary(loss: Any, size: int, config: RunConfig, base: Any) -> Any:
+    """Give the loss of job.base the vocabulary's size, if the file changes that or tensor parallelism needs it."""
     inner = getattr(loss, "loss_fn", loss)
-    inner.global_vocab_size = size
+    if not hasattr(inner, "global_vocab_size"):
+        return loss
+    if config.parallelism.tensor_parallel_degree > 1 or size != base.model_spec.model.vocab_size:
+        inner.global_vocab_size = size
     return loss
+
+
+def _require_validation_places(config: RunConfig, base: Any) -> None:
+    """Raise UserError if the file selects data for a validator that reads its own."""
+    loader = getattr(base.validator, "dataloader", None) if not V04 else None
+    places = [field.name for part in filter(None, (base.validator, loader)) for field in fields(part)]
+    names = ("dataset", "dataset_path", "steps", "sequences")
+    changed = changed_keys(config, values_of(base), "validation", names)
+    require_places("validation", changed, places, class_of(base.validator).__name__)

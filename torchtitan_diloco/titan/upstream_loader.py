@@ -17,6 +17,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.drain import outlast_signals
 from torchtitan_diloco.titan.api import DATA_PARALLEL, Trainer
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.own_classes import class_of, overridden
 from torchtitan_diloco.titan.partition import Reader, partition, sources_of
 from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
@@ -24,23 +25,36 @@ logger = logging.getLogger(__name__)
 
 if V04:
     from torchtitan_diloco.titan.v04 import grain_loader
+else:
+    from torchtitan.components.dataloader import ParallelAwareDataloader
 
 _PARTITION = "partition"
 
 
-def partition_training_data(trainer: Trainer) -> None:
+def is_splittable(config: Any) -> bool:
+    """Return whether a loader's config says that `partition_training_data` will find its datasets."""
+    if V04:
+        return bool(grain_loader.datasets_of(config))
+    return "__init__" not in overridden(class_of(config)) and isinstance(
+        config, ParallelAwareDataloader.Config
+    )
+
+
+def partition_training_data(trainer: Trainer) -> bool:
     """Give the trainer's loader documents that no other reader of the run gets. Call it before loading a checkpoint.
 
-    Raises UserError if no data is left for this island or one of its ranks.
+    Returns False for a loader of the user's that cannot be split here. Raises UserError if no data is left for this
+    island or one of its ranks.
     """
     config, loader = trainer.config, trainer.dataloader
     island, islands = (config.island.id, config.semi_sync.num_islands) if config.shared_data else (0, 1)
     if not (grain_loader.datasets_of(config.dataloader) if V04 else sources_of(loader)):
-        if islands > 1 and not isinstance(loader, CorpusDataLoader):
+        is_ours = isinstance(loader, CorpusDataLoader)
+        if islands > 1 and not (is_ours or config.base_notes):  # those say more
             logger.warning(
                 "%s is a custom loader and must split its data by island itself", type(loader).__name__
             )
-        return
+        return is_ours
     if island >= islands and not config.semi_sync.traits.standalone:
         raise UserError(
             f"island.id: training.dataset is split among islands 0 to {islands - 1}, so island {island} would repeat "
@@ -53,6 +67,7 @@ def partition_training_data(trainer: Trainer) -> None:
     state = RankData(trainer, reader)
     if config.checkpoint.enable:
         trainer.checkpointer.states[DATALOADER] = state
+    return True
 
 
 def _open_part(trainer: Trainer, reader: Reader, loader: Any = None) -> tuple[Any, "PartitionState"]:
@@ -91,15 +106,15 @@ class RankData:
         self._trainer: Trainer = weakref.proxy(trainer)
         self._reader = reader
         self._count = reader.ranks  # of the island's parts
-        self._parts = [_open_part(trainer, reader, trainer.dataloader)]
+        self._parts: list[tuple[Any, Any]] = [_open_part(trainer, reader, trainer.dataloader)]
         trainer.dataloader = self._parts[0][0]
 
-    def keep_parts(self, keys: Iterable[str]) -> None:
-        """Take the parts of the checkpoint that has these flat keys. Call before it is loaded."""
+    def keep_parts(self, keys: Iterable[str]) -> bool:
+        """Take the parts of the checkpoint that has these flat keys, before it is loaded. Return whether to load them."""
         reader = self._reader
         count = sum(key.startswith(f"{DATALOADER}.dp_rank_") for key in keys)
         if count in (0, reader.ranks):
-            return
+            return True
         self._count = count
         numbers = range(reader.rank % count, count, reader.ranks)
         self._parts = [_open_part(self._trainer, replace(reader, rank=n, ranks=count)) for n in numbers]
@@ -111,6 +126,7 @@ class RankData:
                 reader.ranks,
                 count,
             )
+        return True
 
     def __iter__(self) -> Iterator[Any]:
         reader = self._reader

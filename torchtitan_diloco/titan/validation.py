@@ -16,11 +16,13 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag, outlast_signals
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.observe.scores import Score, mixture_score
-from torchtitan_diloco.titan.api import DATA_PARALLEL, Validator
+from torchtitan_diloco.titan.api import DATA_PARALLEL, BaseValidator, Validator
 from torchtitan_diloco.titan.even_batches import Batch, even_batches, pad_rows, stack_rows
 from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
 from torchtitan_diloco.titan.loss import next_token_loss
+from torchtitan_diloco.titan.own_classes import class_of, replaces
 from torchtitan_diloco.titan.partition import Reader, is_text_loader, partition
+from torchtitan_diloco.titan.version import V04
 
 CHECKSUMS = 1 << 32
 
@@ -29,15 +31,75 @@ class _Interrupted(Exception):
     """Raised on all ranks to interrupt validation before the next batch."""
 
 
-class IslandValidator(Validator):
-    """Interruptible validator that leaves training unchanged. ``connect`` sets its attributes.
+def reads_own_data(config: Any) -> bool:
+    """Return whether the user's validator does not use TorchTitan's pass, whose batches an island could supply."""
+    kind = class_of(config)
+    stock = next(each for each in Validator.__mro__ if each.__module__.startswith("torchtitan."))
+    return not issubclass(kind, stock) or replaces(kind, "validate")
+
+
+class _FollowsRun(BaseValidator):
+    """Validates the global model at the run's steps. ``connect`` sets its attributes.
 
     Attributes:
-        stops: Whether to interrupt; all ranks call it before every batch.
+        stops: Whether to interrupt. It is a collective.
         global_model: Opens the context in which the model holds the parameters to evaluate.
-        weights: Returns the current weight of each training source, by name.
         last_step: The island's final step, which is always validated.
         previous_step: The step before the current one, from which the island may have jumped; None before it joins.
+    """
+
+    config: Any
+
+    def __init__(self, config: Any, **arguments: Any) -> None:
+        self.config = config
+        self.stops: Callable[[], bool] = lambda: False
+        self.global_model: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.last_step: int | None = None
+        self.previous_step: int | None = None
+        super().__init__(config, **arguments)
+
+    def connect(
+        self,
+        global_model: Callable[[], AbstractContextManager[None]],
+        last_step: int,
+        group: IslandGroup,
+        drain: DrainFlag,
+    ) -> None:
+        self.global_model, self.last_step = global_model, last_step
+        self.stops = lambda: group.any(drain.is_set())
+        self.validate = drain.watch(self.validate, "validation")  # type: ignore[has-type]
+
+    def should_validate(self, step: int) -> bool:
+        """Whether ``step`` has reached or jumped over a multiple of ``freq``. Call once after every step."""
+        crossed = False
+        if self.previous_step is not None:
+            crossed = step // self.config.freq > self.previous_step // self.config.freq
+            self.previous_step = step
+        return bool(super().should_validate(step)) or crossed or step == self.last_step
+
+
+class OwnValidator(_FollowsRun):
+    """Lets a validator of the user's, which reads its own data, score the global model."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseValidator.Config):
+        if V04:  # on 0.3, the trainer requires this field of every validator
+            enable: bool = False
+
+    def should_validate(self, step: int) -> bool:
+        return self.config.enable and super().should_validate(step)
+
+    def validate(self, model_parts: Sequence[nn.Module], step: int) -> None:
+        if not self.stops():
+            with self.global_model():
+                super().validate(model_parts, step)
+
+
+class IslandValidator(_FollowsRun, Validator):
+    """Interruptible validator that leaves training unchanged. All ranks call ``stops`` before every batch.
+
+    Attributes:
+        weights: Returns the current weight of each training source, by name.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -54,12 +116,8 @@ class IslandValidator(Validator):
     def __init__(self, config: Config, **arguments: Any) -> None:
         with without_message("Setting validation steps to -1 might cause hangs"):
             super().__init__(config, **arguments)
-        self.loss_fn = next_token_loss(arguments["loss_fn"])
-        self.stops: Callable[[], bool] = lambda: False
-        self.global_model: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.loss_fn: Any = next_token_loss(self.loss_fn)
         self.weights: Callable[[], dict[str, float]] = dict
-        self.last_step: int | None = None
-        self.previous_step: int | None = None
         self._tokens = self._checksum = 0
         self._sources: dict[str, Callable[[int], Iterable[Batch]]] | None = None
         self._current = ""  # the source of the pass in progress
@@ -67,25 +125,6 @@ class IslandValidator(Validator):
             self.dl_config,
             self,
         )  # upstream has it build a loader for every validation
-
-    def connect(
-        self,
-        global_model: Callable[[], AbstractContextManager[None]],
-        last_step: int,
-        group: IslandGroup,
-        drain: DrainFlag,
-    ) -> None:
-        self.global_model, self.last_step = global_model, last_step
-        self.stops = lambda: group.any(drain.is_set())
-        self.validate = drain.watch(self.validate, "validation")  # type: ignore[method-assign]
-
-    def should_validate(self, step: int) -> bool:
-        """Whether ``step`` has reached or jumped over a multiple of ``freq``. Call once after every step."""
-        crossed = False
-        if self.previous_step is not None:
-            crossed = step // self.config.freq > self.previous_step // self.config.freq
-            self.previous_step = step
-        return bool(super().should_validate(step)) or crossed or step == self.last_step
 
     def build(self, **arguments: Any) -> Iterator[Any]:
         """The batches of one pass, equally many on all ranks. Raises UserError if there are none."""

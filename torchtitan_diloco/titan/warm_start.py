@@ -34,6 +34,7 @@ from torchtitan_diloco.checkpoint.weight_files import dcp_headers, require_check
 from torchtitan_diloco.config.hf_config import require_same_architecture
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.muon import Muon
+from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.outer.data_assignment import furthest
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.titan.api import CheckpointManager
@@ -42,11 +43,13 @@ from torchtitan_diloco.titan.hf_weights import MatchedAdapter
 from torchtitan_diloco.titan.load_02 import load_02
 from torchtitan_diloco.titan.model_check import check_branch
 from torchtitan_diloco.titan.shape import shape_of
+from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.units import first_names
 
 logger = logging.getLogger(__name__)
 
 PATH = "checkpoint.initial_load_path"
+_TITAN_LOGGER = "torchtitan.components.checkpointer.base" if V04 else ""
 
 
 class WarmStart(CheckpointManager):
@@ -65,6 +68,11 @@ class WarmStart(CheckpointManager):
 
         initial_load_ignore: list[str] = field(default_factory=list)
         """Tensors or modules of the initial weights for which the model need not have a place."""
+
+        def __post_init__(self) -> None:
+            # TorchTitan warns of its own default at each copy of the config.
+            with without_message("initial_load_model_only=True has no effect", _TITAN_LOGGER):
+                CheckpointManager.Config.__post_init__(self)
 
     sd_adapter: Any
     _ranks: Ranks

@@ -40,6 +40,7 @@ def test_the_contracted_sections_are_there() -> None:
     ours = {
         "data.seed": 0,
         "data.assignment": "shards",
+        "data.loader_ranks": 0,
         "data.held_out": 0.0,
         "data.held_out_from": "auto",
         "data.shards": 64,

@@ -51,7 +51,7 @@ from torchtitan_diloco.titan.version import V04
 MODELS = ["llama3", "qwen3"]
 
 
-def two_layers(config: RunConfig) -> ModelSpec:
+def two_layers(config: RunConfig, converts: bool = True) -> ModelSpec:
     """The model that the settings name, cut short to save time."""
     spec: ModelSpec = run_model(config)
     spec.model.layers = spec.model.layers[:2]
@@ -61,7 +61,7 @@ def two_layers(config: RunConfig) -> ModelSpec:
 @pytest.fixture(scope="module", autouse=True)
 def short_models() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("torchtitan_diloco.export.model.run_model", two_layers)
+        patch.setattr("torchtitan_diloco.titan.build.run_model", two_layers)
         yield
 
 
@@ -261,7 +261,7 @@ def test_a_tied_embedding_is_one_tensor_for_hugging_face_and_two_for_torchtitan(
     spec = tiny.tiny_model_spec(tied=True)
     if spec.state_dict_adapter is None:
         spec.state_dict_adapter = Llama3StateDictAdapter
-    monkeypatch.setattr("torchtitan_diloco.export.model.run_model", lambda config: spec)
+    monkeypatch.setattr("torchtitan_diloco.titan.build.run_model", lambda config, converts: spec)
     run = make_run(tmp_path / "run", "llama3", fragments=2)
     assert "lm_head.weight" not in run.anchor
     assert run.export(tmp_path / "own", "--format", "safetensors") == 0

@@ -89,11 +89,12 @@ ELSEWHERE = (
     "job.base",
     "job.edition",
     "model.freeze",
+    "model.flavor_version",
     "model.converters",
     "quantize.",
     "parallelism.enable_fsdp_symm_mem",
 )
-"""Tested on their own below, or in test_callbacks.py, test_config_base.py and test_frozen.py: they need more than a value."""
+"""Tested on their own below, or in test_callbacks.py, test_config_base.py, test_frozen.py and test_own_code.py."""
 CONTEXT: dict[str, dict[str, Any]] = {
     "checkpoint.initial_load_model_only": {"checkpoint.initial_load_path": "/seed"},
     "checkpoint.initial_load_in_hf_quantized": {

@@ -103,3 +103,12 @@ def unknown_model(name: str, flavor: str) -> Iterator[tuple[str, str]]:
         if flavor.removesuffix(suffix) not in models[name]:
             there = ", ".join(models[name])
             yield "model.flavor", f'model "{name}" has no flavor "{flavor}"; there are {there}'
+
+
+def own_component(base: str, name: str) -> str:
+    """Return the class of a component of job.base if it is the user's and overrides a method, and otherwise ""."""
+    if not is_user_base(base):
+        return ""
+    from torchtitan_diloco.titan.generate_catalog import overriding_class
+
+    return overriding_class(base, name)

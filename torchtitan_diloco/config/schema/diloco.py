@@ -58,6 +58,10 @@ class DataConfig:
 
     If the key is absent and the [[islands]] tables name different source paths, it is false.
     """
+    loader_ranks: int = 0
+    """Splits the data of your own loader among the islands. The loader is built as if every island had this many
+    data-parallel ranks, and all islands formed one job. Set it to the ranks of the largest island; 0 = the loader is not
+    told the island (docs/guides/own-code.md#split-your-loaders-data)."""
     held_out: float = 0.0
     """Share of each source that is never trained on. [validation] and `eval` measure the loss on it."""
     held_out_from: Literal["auto", "blocks", "end"] = "auto"

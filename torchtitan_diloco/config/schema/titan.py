@@ -42,6 +42,9 @@ class ModelConfig:
     flavor: str = "debugmodel"
     """Flavor in that model's registry. TorchTitan 0.2's suffixes `_flex_attn`, `_flex`, `_varlen_attn`, `_varlen` still
     work."""
+    flavor_version: Literal["auto", "0.3", "installed"] = "auto"
+    """On TorchTitan 0.4 and later, whose definition of a flavor your own job.base gets: that of "0.3", or that of the
+    "installed" version. "auto" = as in the island's checkpoint, and "installed" without one. Other runs always have 0.3's."""
     hf_assets_path: str = "bundled:bpe2048"
     """Folder with tokenizer.json (and weights, for an initial load). "bundled:bpe2048" = the shipped
     2,048-entry BPE, which fits `debugmodel`; TorchTitan 0.2.2's default pointed into its own test assets."""

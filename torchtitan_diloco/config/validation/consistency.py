@@ -9,7 +9,7 @@ from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.schema.fields import get, is_array_of_tables, keys, options
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
-from torchtitan_diloco.config.tokenizer import tokenizer_digest
+from torchtitan_diloco.config.tokenizer import run_tokenizer_digest
 
 _PARAMETERS = "islands exchange the parameters of one model"
 _OF_THE_RUN = "it applies to the whole run"
@@ -31,6 +31,7 @@ AGREED: dict[str, str] = {
     "data.seed": "all islands follow one sample order",
     "data.shards": "islands share out the shards of the run",
     "data.assignment": "islands share out the samples by one rule",
+    "data.loader_ranks": "islands divide the loader's data into the same parts",
     "data.held_out": "no island may train on the held-out data",
     "debug.seed": "islands begin with the same weights",
     "transport.kind": 'islands must use the same transport (but "hub" and "spool" can share one hub)',
@@ -51,6 +52,7 @@ OMITTED_AT_DEFAULT = (
     "model.expert_bias",
     "training.tokens",
     "data.held_out",
+    "data.loader_ranks",
     "data.assignment",
     "transport.all_reduce",
     "semi_sync.apply",
@@ -85,6 +87,7 @@ LOCKSTEP: dict[str, str] = {
 _NOT_BY_ISLAND: dict[str, str] = {
     "job.base": _PARAMETERS,
     "model.hf_config": _PARAMETERS,
+    "model.flavor_version": _PARAMETERS,
     "job.edition": _OF_THE_RUN,
     "job.name": _OF_THE_RUN,
     "job.description": _OF_THE_RUN,
@@ -154,7 +157,7 @@ def agreement(config: RunConfig) -> dict[str, Any]:
         UserError: the tokenizer is missing.
     """
     values = agreed_settings(config)
-    values["model.tokenizer"] = tokenizer_digest(config.model.hf_assets_path)
+    values["model.tokenizer"] = run_tokenizer_digest(config)
     return dict(sorted(values.items()))
 
 

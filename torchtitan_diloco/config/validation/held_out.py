@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
+from torchtitan_diloco.config.schema.titan_names import is_dataset
 from torchtitan_diloco.errors import Finding, UserError
 
 _CONSEQUENCE = "so its loss is not a held-out loss"
@@ -21,7 +22,9 @@ def held_out_warnings(config: RunConfig) -> list[Finding]:
         if validation.dataset_path:
             found += overlap_warnings(config, validation.dataset_path, "validation.dataset_path")
         paths = {path and os.path.realpath(path) for path in (training.dataset_path, validation.dataset_path)}
-        if not own.data.sources and training.dataset == validation.dataset and len(paths) == 1:
+        # The user's own loader may tell its two sets apart by another field.
+        is_known = is_dataset(training.dataset) or training.dataset_path
+        if is_known and not own.data.sources and training.dataset == validation.dataset and len(paths) == 1:
             found.append(
                 Finding(
                     f'validation.dataset: "{training.dataset}" is also training.dataset, {_CONSEQUENCE}',

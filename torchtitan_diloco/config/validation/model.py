@@ -6,13 +6,13 @@ from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.config.tokenizer import own_tokenizer, tokenizer_folder
 from torchtitan_diloco.errors import Finding, UserError
 
 
 def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield (keys, message) for each setting that Muon does not support."""
-    if config.optimizer.name != "Muon":
+    """Yield (keys, message) for each setting that Muon, or an optimizer of job.base, does not support."""
+    if (name := config.optimizer.name) in ("Adam", "AdamW"):
         return
     sync, moments = config.semi_sync, "has no Adam moments"
     conflicts = {
@@ -25,15 +25,14 @@ def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
         if conflict:
             yield (
                 (key, "optimizer.name"),
-                f'conflicts with optimizer.name = "Muon", which {why}; change it or use "AdamW"',
+                f'conflicts with optimizer.name = "{name}", which {why}; change it or use "AdamW"',
             )
 
 
 def shape_problems(config: RunConfig, shape: Shape) -> Iterator[Finding]:
     """Yield a message for each of an island's settings that does not fit the model."""
-    if (needed := _tokenizer_size(config.model.hf_assets_path)) > shape.vocab_size and not _only_token_files(
-        config
-    ):
+    needed = _tokenizer_size(config.model.hf_assets_path)
+    if needed > shape.vocab_size and not (_only_token_files(config) or own_tokenizer(config)):
         yield (
             Finding(
                 f"model.vocab_size: the model's vocabulary has {shape.vocab_size} entries, but the tokenizer "

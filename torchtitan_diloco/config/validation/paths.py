@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.parsing.expansion import Unexpanded, island_paths, unexpanded
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.config.tokenizer import lacks_tokenizer_files, tokenizer_folder
 from torchtitan_diloco.errors import Finding, UserError
 
 _BRING = "copy it here, or correct the path"
@@ -16,7 +16,7 @@ def absent_paths(config: RunConfig) -> Iterator[Finding]:
     """Yield a message for each missing local path; URLs are not checked."""
     yield from map(Finding.of, unexpanded(config, island_paths(config)))
     try:
-        if not isinstance(config.model.hf_assets_path, Unexpanded):
+        if not (isinstance(config.model.hf_assets_path, Unexpanded) or lacks_tokenizer_files(config)):
             tokenizer_folder(config.model.hf_assets_path)
     except UserError as e:
         yield Finding(str(e), _BRING)

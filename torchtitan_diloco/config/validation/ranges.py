@@ -207,6 +207,7 @@ RANGES: dict[str, Range] = {
     "loss.num_chunks": AT_LEAST_1,
     "data.held_out": BELOW_1,
     "data.seed": AT_LEAST_0,
+    "data.loader_ranks": AT_LEAST_0,
     "island.id": AT_LEAST_0,
     "island.gateways": Range(lambda v: isinstance(v, str) or v >= 1, "at least 1"),
     "island.rewarm_steps": AT_LEAST_0,

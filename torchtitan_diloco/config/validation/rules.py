@@ -8,7 +8,7 @@ from typing import Any
 from torchtitan_diloco.config.parsing.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import CHAT, DATASETS, is_dataset
+from torchtitan_diloco.config.schema.titan_names import CHAT, DATASETS, is_dataset, is_user_base
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.budget import broken_budget
 from torchtitan_diloco.config.validation.codec import broken_codec
@@ -225,6 +225,17 @@ RULES: tuple[Rule, ...] = (
         "({0}) and validation.steps ({1}) both set the size of a validation; set validation.steps = -1",
     ),
     _rule(
+        "data.loader_ranks job.base data.sources data.shared",
+        lambda ranks, base, sources, shared: not ranks or (is_user_base(base) and shared and not sources),
+        "({0}) splits the loader of your own job.base among the islands, which excludes [[data.sources]] and "
+        "data.shared = false; remove it",
+    ),
+    _rule(
+        "model.flavor_version job.base",
+        lambda version, base: version != "installed" or is_user_base(base),
+        '("{0}") needs a job.base of your own; remove it',
+    ),
+    _rule(
         "data.held_out data.sources islands",
         lambda share, sources, islands: not share or bool(sources or islands),
         "({0}) needs [[data.sources]]; add a source or remove it",
@@ -255,8 +266,10 @@ RULES: tuple[Rule, ...] = (
     *(
         _rule(
             f"{section}.dataset {used} job.base",
-            # A base may have a loader of its own, which is asked for with no name.
-            lambda name, used, base, needed=needed: used != needed or is_dataset(name) or (base and not name),
+            # A base may have a loader of its own, which is asked for with no name. The user's may register any name.
+            lambda name, used, base, needed=needed: (
+                used != needed or is_dataset(name) or is_user_base(base) or (base and not name)
+            ),
             '("{0}") is not a data set of TorchTitan, which has ' + f"{', '.join(DATASETS)}; {remedy}",
         )
         for section, used, needed, remedy in (

@@ -7,6 +7,7 @@ from torchtitan_diloco.config.schema.catalog import base_values, flavor_shape
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import custom_keys
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.budget import budget_warnings
 from torchtitan_diloco.config.validation.codec import codec_notes
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
@@ -145,7 +146,8 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 severity="note",
             )
         )
-    if not c.data.sources and c.training.dataset != "chat":  # [[data.sources]] cannot hold conversations
+    # [[data.sources]] cannot hold conversations, and would replace the loader of the user's function.
+    if not (c.data.sources or c.training.dataset == "chat" or is_user_base(c.job.base)):
         found.append(
             Finding(
                 f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger '
@@ -163,7 +165,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 Finding(
                     f'job.base = "{c.job.base}" is of another model (see '
                     f"{', '.join(changed or ['model.converters'])}): its attention, conversions and loss are not used, "
-                    "but its other settings apply",
+                    "but its other settings and a loss class of your own apply",
                     "choose a base of this model to use them",
                     severity="note",
                 )

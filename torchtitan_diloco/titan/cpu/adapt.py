@@ -37,6 +37,7 @@ _NEEDS_ACCELERATOR = {
     "bfloat16 moments": 'optimizer.implementation = "fused_opt_states_bf16" needs CUDA devices: use "fused" on a CPU',
     "DistMuon": 'optimizer.name = "DistMuon" needs one CUDA device per process: use "AdamW" or "Adam" on a CPU',
     "quantization": "model.converters: low-precision formats need an accelerator: remove the quantize converters on a CPU",
+    "own attention": "job.base: its own attention kernel needs an accelerator: use TorchTitan's on a CPU",
     "attention window": "model.flavor: its attention window needs an accelerator: choose another flavor on a CPU",
 }
 

@@ -6,6 +6,7 @@ from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.titan.cpu.attention import DocSDPA
+from torchtitan_diloco.titan.own_classes import extended, is_own
 
 
 def substitute_kernels(config: Trainer.Config) -> None:
@@ -15,7 +16,9 @@ def substitute_kernels(config: Trainer.Config) -> None:
     ):
         if isinstance(inner, DocSDPA.Config):
             continue
-        replacement = derive(inner, DocSDPA.Config)
+        # The user's subclass keeps its methods, and reaches SDPA where it calls FlexAttention's.
+        kind = extended(type(inner), DocSDPA.Config) if is_own(inner) else DocSDPA.Config
+        replacement = derive(inner, kind)
         if isinstance(parent, list):
             parent[attr] = replacement
         else:
@@ -32,6 +35,7 @@ def accelerator_features(config: Trainer.Config) -> dict[str, bool]:
         "async TP": config.compile.enable_async_tensor_parallel,
         "bfloat16 moments": config.optimizer.implementation == "fused_opt_states_bf16",
         "DistMuon": any(group.optimizer_name == "DistMuon" for group in config.optimizer.param_groups),
+        "own attention": any(is_own(inner) for _, inner, *_ in model.traverse(VarlenAttention.Config)),
         "quantization": has_quantization(model),
         # Models that keep the window on the attention itself build a mask for it; others rely on the kernel.
         "attention window": any(

@@ -9,19 +9,20 @@ import re
 from collections.abc import Callable
 from dataclasses import fields, replace
 from functools import partial
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
 
-from torchtitan.components import optim
 from torchtitan.distributed import activation_remat, context_parallel
 from torchtitan.models.common.decoder import Decoder
-from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.config.schema.fields import keys, sections
 from torchtitan_diloco.config.schema.run import ParallelismConfig
 from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.v04 import differences
+from torchtitan_diloco.titan.generate_catalog import HYPERPARAMETERS, validator_values
+from torchtitan_diloco.titan.own_classes import is_own
+from torchtitan_diloco.titan.v04 import differences, hash_routing
 from torchtitan_diloco.titan.v04.model import (
     ModelSpec,
     configs_in,
@@ -53,12 +54,17 @@ def builtin_base(name: str, parallelism: ParallelismConfig | None) -> Any:
 
 
 def call_recipe(
-    name: str, function: Callable[[], Any], parallelism: ParallelismConfig | None, varlen: bool = True
+    name: str,
+    function: Callable[[], Any],
+    parallelism: ParallelismConfig | None,
+    varlen: bool = True,
+    as_03: bool = True,
 ) -> Any:
-    """Return the fields of the config that ``function`` makes, and its ``model_spec``. Raises UserError.
+    """Return the fields of the config that ``function`` makes, its ``model_spec``, and itself as ``original``.
 
     A config of 0.4 does not name its flavor, and its sharding is fixed when the flavor is built. The flavor tables are
-    therefore wrapped during the call, to record the name and to apply the island's ``parallelism``.
+    therefore wrapped during the call, to record the name and to apply the island's ``parallelism``. With ``as_03``, they
+    also build each flavor as 0.3 defines it. Raises UserError.
     """
     sharding = sharding_options(parallelism) if parallelism else {}
     built: list[tuple[str, str, int]] = []
@@ -68,7 +74,10 @@ def call_recipe(
         if not varlen and options.get("attn_backend") == "varlen":
             options["attn_backend"] = "flex"
         model = original(**options)
-        restore_flavor(ModelSpec(family, flavor, model))
+        if as_03:
+            restore_flavor(ModelSpec(family, flavor, model))
+        else:
+            hash_routing.seed_tables(model)
         built.append((family, flavor, length))
         return model
 
@@ -97,32 +106,24 @@ def call_recipe(
     set_context_length(config.model, max(length, recipe_length))
     values = {f.name: getattr(config, f.name) for f in fields(config)}
     return SimpleNamespace(
-        **values, recipe_length=recipe_length, model_spec=ModelSpec(family, flavor, config.model)
+        **values,
+        original=config,
+        recipe_length=recipe_length,
+        model_spec=ModelSpec(family, flavor, config.model),
     )
 
 
 def _require_usable(name: str, config: Any) -> None:
-    if type(config) is not Trainer.Config:
-        raise UserError(f'"{name}" must return a Trainer.Config, not {type(config).__qualname__}')
     if not isinstance(config.model, Decoder.Config):
         raise UserError(f'"{name}" must set model to one derived from Decoder')
-    groups = config.optim.optimizer.optimizers
-    if not groups or not isinstance(groups[-1], optim.Adam.Config | optim.AdamW.Config):
-        raise UserError(f'"{name}" must set optimizer, with Adam or AdamW as the last of its optimizers')
+    container = config.optim.optimizer
+    if not (container.optimizers or is_own(container) or config.override.imports):
+        raise UserError(f'"{name}" must set optimizer')
     differences.require_supported(config, f'"{name}"')
     if getattr(config.optim, graph := f"enable_{differences.GRAPH}"):
         raise UserError(
             f'"{name}" sets optim.{graph}, but islands must be able to replace the learning rate; unset it'
         )
-    parts = {
-        part: getattr(config, part) for part in ("optim", "checkpointer", "metrics", "validator", "profiler")
-    }
-    parts |= {part: getattr(config.optim, part) for part in ("optimizer", "lr_scheduler")}
-    for part, value in parts.items():
-        if value is not None and not type(value).__module__.startswith("torchtitan."):
-            raise UserError(
-                f'"{name}" has a custom {part} class, which is not supported; use the standard one'
-            )
 
 
 def comm_backend(spec: ModelSpec) -> str:
@@ -158,12 +159,18 @@ def values_of(base: Any) -> dict[str, Any]:
         if hasattr(target, f.name)
     }
     found |= differences.moved_values(base)
-    p, length, group = base.parallelism, found["training.seq_len"], base.optim.optimizer.optimizers[-1]
+    p, length, container = base.parallelism, found["training.seq_len"], base.optim.optimizer
+    for group in container.optimizers[-1:]:
+        found |= optimizer_values(group) | {"optimizer.implementation": implementation_of(group)}
+    found |= {
+        f"optimizer.{key}": getattr(container, key) for key in HYPERPARAMETERS if hasattr(container, key)
+    }
     rows, rest = divmod(base.training.num_tokens_per_microbatch_per_dp_rank, length)
     if rest:
         raise UserError("its num_tokens_per_microbatch_per_dp_rank must be a multiple of max_context_length")
     pipelined, balancer = p.pipeline_parallel_degree > 1, p.context_parallel_load_balancer
-    found |= optimizer_values(group) | {
+    found |= validator_values(base.validator) | {
+        "compile.enable": bool(attrgetter(differences.COMPILED_REGIONS)(base.model)),
         "job.print_config": base.debug.print_config,
         "job.save_config_file": base.debug.save_config_file,
         "model.name": base.model_spec.name,
@@ -175,7 +182,6 @@ def values_of(base: Any) -> dict[str, Any]:
         "training.max_norm": float(base.optim.max_norm),
         "training.gc_freq": base.garbage_collector.gc_freq,
         "training.gc_debug": base.garbage_collector.debug,
-        "optimizer.implementation": implementation_of(group),
         "parallelism.pipeline_parallel_microbatch_size": rows if pipelined else 1,
         "parallelism.module_fqns_per_model_part": p.pipeline_parallel_module_fqns_per_model_part,
         "parallelism.enable_fsdp_symm_mem": p.fsdp_symm_mem_scope is not None,

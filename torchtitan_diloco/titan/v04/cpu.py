@@ -16,6 +16,7 @@ from torchtitan.models.common.linear.async_linear import AsyncColumnParallelLine
 from torchtitan.quantization.utils import has_quantization
 
 from torchtitan_diloco.titan.cpu.sdpa import OutTransform, masked_attention
+from torchtitan_diloco.titan.own_classes import is_own
 from torchtitan_diloco.titan.v04 import differences
 from torchtitan_diloco.titan.v04.model import configs_in
 from torchtitan_diloco.titan.v04.optim import implementation_of
@@ -136,6 +137,11 @@ def accelerator_features(config: Any) -> dict[str, bool]:
         "async TP": bool(configs_in(config.model, AsyncColumnParallelLinear)),
         "bfloat16 moments": "fused_opt_states_bf16" in map(implementation_of, groups),
         "DistMuon": any(group._owner.__name__ == "DistMuon" for group in groups),
+        "own attention": any(
+            is_own(inner)
+            for kind in (FlexInnerAttention, VarlenInnerAttention)
+            for inner in configs_in(config.model, kind)
+        ),
         "quantization": has_quantization(config.model),
         "attention window": any(
             getattr(inner, "window_size", (-1, 0))[1]

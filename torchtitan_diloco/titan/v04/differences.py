@@ -107,8 +107,6 @@ def moved_fields(name: str, config: run.RunConfig, own: Any) -> dict[str, Any]:
     training = config.training
     if not V05:
         return {"max_context_length": training.seq_len} if name == "training" else {}
-    if name == "metrics":
-        return {"loggers": []}  # `Metrics` builds them
     if name == "profiler":
         return _profilers(config.profiling, own and own.profiler.trace)
     return {
@@ -166,8 +164,6 @@ def _unsupported(config: Any) -> Iterator[str]:
     module = type(config.model).__module__.split(".")
     if module[:2] == ["torchtitan", "models"] and module[2] not in ("common", *text_models()):
         yield f'the model family "{module[2]}"'
-    known = [kind.Config for kind in _LOGGERS.values()]
-    yield from (type(each).__qualname__ for each in config.metrics.loggers if type(each) not in known)
     owners = {
         "vision_processor": [config],
         "model_param_checkpoint_type_map": [config.checkpointer],
@@ -280,7 +276,10 @@ class _Metrics05(metrics.MetricsProcessor):
     num_flops_per_token: int
 
     def __init__(self, config: Config, **arguments: Any) -> None:
-        super().__init__(config, **arguments)
+        # The two switches select among TorchTitan's loggers, and any other logger is the user's.
+        known = [kind.Config for kind in _LOGGERS.values()]
+        others = [each for each in config.loggers if type(each) not in known]
+        super().__init__(replace(config, loggers=others), **arguments)  # type: ignore[call-arg]
         self.logger = self._build_metric_logger(config=config, **arguments)
         self.loggers.append(self.logger)
 

@@ -1,7 +1,7 @@
 """The inner optimizers on TorchTitan 0.4."""
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any
 
 import torch
@@ -9,6 +9,7 @@ from torchtitan.components import optim
 
 from torchtitan_diloco.config.schema.run import OptimizerConfig
 from torchtitan_diloco.island import muon
+from torchtitan_diloco.titan.generate_catalog import hyperparameter_values
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers
 from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout
 
@@ -111,7 +112,7 @@ def implementation_of(group: Any) -> str:
 
 
 def optimizer_values(group: Any) -> dict[str, Any]:
-    """Return the [optimizer] values of an Adam or AdamW config."""
-    values = {name: getattr(group, name) for name in ("lr", "eps", "weight_decay")}
-    values |= {"name": group._owner.__name__, "beta1": group.betas[0], "beta2": group.betas[1]}
-    return {f"optimizer.{name}": value for name, value in values.items()}
+    """Return the [optimizer] values of an optimizer's config."""
+    return hyperparameter_values(
+        group._owner.__name__, {f.name: getattr(group, f.name) for f in fields(group)}
+    )

@@ -66,7 +66,7 @@ class Trainer(trainer.Trainer):
         def model_spec(self) -> ModelSpec:
             return ModelSpec(self.model_name, self.model_flavor, self.model)
 
-    engine_cls = Engine
+    engine_cls: type = Engine
     checkpointer = _alias("engine.checkpointer")
     device = _alias("engine.device")
     loss_fn = _alias("engine.loss_fn")
@@ -81,6 +81,8 @@ class Trainer(trainer.Trainer):
 
     def __init__(self, config: Config) -> None:
         differences.require_supported(config, "the trainer's config")
+        if not issubclass(Engine, theirs := super().engine_cls):  # the engine of the user's trainer
+            self.engine_cls = type(theirs.__name__, (Engine, theirs), {})
         with without_message("of type frozenset", "torchtitan.config.configurable"):  # an island's `written`
             super().__init__(config)
         self.metrics_processor.num_flops_per_token = differences.flops_per_token(self.engine)
@@ -108,7 +110,7 @@ class Trainer(trainer.Trainer):
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         """Run all gradient accumulation steps and return their loss."""
-        return TrainingEngine.forward_backward(self.engine, **batch).loss
+        return super(Engine, self.engine).forward_backward(**batch).loss  # type: ignore[misc]
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         self._in_progress = step = self.step

@@ -3,6 +3,7 @@
 from dataclasses import fields, replace
 from typing import Any
 
+from torchtitan.components.data.text_datasets import DATASETS
 from torchtitan.components.optim import LRSchedulersContainer, OptimizersContainer
 from torchtitan.config.configs import CommConfig, DebugConfig
 from torchtitan.config.parallelism import ParallelismConfig
@@ -16,10 +17,20 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
+from torchtitan_diloco.titan.own_classes import class_of, is_own, overridden
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers, container_options
-from torchtitan_diloco.titan.sections import config_class, from_section, initial_load, keeps_groups
+from torchtitan_diloco.titan.sections import (
+    adam_arguments,
+    changed_keys,
+    from_section,
+    initial_load,
+    kept_class,
+    optimizer_changes,
+    require_dataset,
+    require_one_group,
+)
 from torchtitan_diloco.titan.v04 import differences, optim
-from torchtitan_diloco.titan.v04.bases import BALANCERS, remat_mode
+from torchtitan_diloco.titan.v04.bases import BALANCERS, remat_mode, values_of
 from torchtitan_diloco.titan.v04.chat import chat_loader
 from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
 from torchtitan_diloco.titan.v04.grain_loader import datasets_of, map_datasets, text_loader
@@ -28,23 +39,27 @@ from torchtitan_diloco.titan.v04.model import configs_in
 from torchtitan_diloco.titan.v04.trainer import TrainingConfig
 from torchtitan_diloco.titan.v04.transforms import apply_settings
 from torchtitan_diloco.titan.v04.validator import Validator
+from torchtitan_diloco.titan.validation import reads_own_data
 from torchtitan_diloco.titan.version import needs_03
 
 
 def fill_fields(
     cls: type, c: run.RunConfig, base: Any, classes: dict[str, Any], given: dict[str, Any]
 ) -> None:
-    """Add the missing fields of the trainer's config ``cls`` to ``given``. Raises UserError."""
+    """Add the missing fields of the trainer's config ``cls`` to ``given``. Raises UserError.
+
+    With the user's own ``base``, each component starts from that of the base, and keeps its class.
+    """
     t, p = c.training, c.parallelism
     own = base if is_user_base(c.job.base) else None  # a built-in base has the values of 0.3
+    before = values_of(base) if base else {}
 
     def fill(name: str, component: type, section: Any, **other: Any) -> None:
         if name not in given:
+            start = getattr(own and own.optim if name in ("optimizer", "lr_scheduler") else own, name, None)
             with refused_by_torchtitan(name):
                 other |= differences.moved_fields(name, c, own)
-                given[name] = from_section(
-                    config_class(component), section, getattr(own, name, None), **other
-                )
+                given[name] = from_section(kept_class(component, start), section, start, **other)
 
     rows = p.pipeline_parallel_microbatch_size if p.pipeline_parallel_degree > 1 else t.local_batch_size
     spec = given.pop("model_spec")
@@ -54,8 +69,6 @@ def fill_fields(
         given |= {"model_name": spec.name, "model_flavor": spec.flavor}
     if "checkpoint" in given:
         given["checkpointer"] = given.pop("checkpoint")
-    for name in ("sdc_replayer", "dist_moe_runtime") if own else ():
-        given.setdefault(name, getattr(own, name))
     given.setdefault("create_seed_checkpoint", c.checkpoint.create_seed_checkpoint)
     given.setdefault("activation_remat", _activation_remat(c.activation_checkpoint, own))
     fill(
@@ -69,22 +82,30 @@ def fill_fields(
         fill(name, component, None)
     fill("garbage_collector", GarbageCollector, t, debug=t.gc_debug)
     balancer = BALANCERS.get(p.context_parallel_load_balancer)
+    balancer = balancer and balancer.Config()
+    if own and not changed_keys(c, before, "parallelism", ["context_parallel_load_balancer"]):
+        balancer = own.parallelism.context_parallel_load_balancer
+    microbatches = t.local_batch_size // rows
+    if own and p.pipeline_parallel_degree == 1:  # it has no effect
+        microbatches = own.parallelism.num_pp_microbatches
     scope = (own and own.parallelism.fsdp_symm_mem_scope) or "all"
     fill(
         "parallelism",
         ParallelismConfig,
         p,
-        num_pp_microbatches=t.local_batch_size // rows,
+        num_pp_microbatches=microbatches,
         pipeline_parallel_module_fqns_per_model_part=p.module_fqns_per_model_part,
         fsdp_symm_mem_scope=scope if p.enable_fsdp_symm_mem else None,
-        context_parallel_load_balancer=balancer and balancer.Config(),
+        context_parallel_load_balancer=balancer,
     )
-    fill("comm", CommConfig, c.comm, backend="fake" if c.comm.mode == "fake_backend" else "default")
+    backend = "fake" if c.comm.mode == "fake_backend" else "default"
+    if own and not changed_keys(c, before, "comm", ["mode"]):
+        backend = own.comm.backend
+    fill("comm", CommConfig, c.comm, backend=backend)
     fill("metrics", classes["metrics"] or MetricsProcessor, c.metrics)
     fill("profiler", classes["profiler"] or Profiler, c.profiling)
-    fill(
-        "checkpointer", classes["checkpoint"] or CheckpointManager, c.checkpoint, **initial_load(c.checkpoint)
-    )
+    loading = initial_load(c.checkpoint, keeps=bool(own and own.checkpointer))
+    fill("checkpointer", classes["checkpoint"] or CheckpointManager, c.checkpoint, **loading)
     fill(
         "debug",
         DebugConfig,
@@ -95,17 +116,23 @@ def fill_fields(
     if t.enable_cpu_offload and "dp_shard" not in given["debug"].distinct_seed_mesh_axes:
         given["debug"].distinct_seed_mesh_axes.append("dp_shard")
     adam = GroupedOptimizers if c.optimizer.param_groups else OptimizersContainer
-    container = classes["optimizer"] or (optim.MuonOptimizers if c.optimizer.name == "Muon" else adam)
-    groups = _optimizers(c, base)
-    fill("optimizer", container, None, optimizers=groups, **container_options(c, container, len(groups)))
+    is_muon = c.optimizer.name == "Muon" != before.get("optimizer.name")
+    container = classes["optimizer"] or (optim.MuonOptimizers if is_muon else adam)
+    groups = _optimizers(c, base, before)
+    section = c.optimizer if own and is_own(own.optim.optimizer) else None
+    fill("optimizer", container, section, optimizers=groups, **container_options(c, container, len(groups)))
     fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
-    fill("optim", optim.Optim, t, optimizer=given.pop("optimizer"), lr_scheduler=given.pop("lr_scheduler"))
+    # Ours replaces the update, and would hide the user's.
+    update = type(own.optim) if own and "_update" in overridden(class_of(own.optim)) else optim.Optim
+    fill("optim", update, t, optimizer=given.pop("optimizer"), lr_scheduler=given.pop("lr_scheduler"))
     if "dataloader" not in given:
         given["dataloader"] = _loader(c, t, base and base.dataloader, keep=not t.dataset)
-    start = own and own.validator and own.validator.dataloader
-    v = c.validation if c.validation.enable else run.ValidationConfig()
-    loader = _loader(c, v, start, keep=v.dataset in ("", run.ValidationConfig().dataset))
-    fill("validator", classes["validator"] or Validator, c.validation, dataloader=loader)
+    loaders = {}
+    if not (own and own.validator and reads_own_data(own.validator)):
+        start = own and own.validator and own.validator.dataloader
+        v = c.validation if c.validation.enable else run.ValidationConfig()
+        loaders["dataloader"] = _loader(c, v, start, keep=v.dataset in ("", run.ValidationConfig().dataset))
+    fill("validator", classes["validator"] or Validator, c.validation, **loaders)
     given["dataloader"].num_mtp_layers = len(getattr(spec.model, "mtp_layers", None) or ())
     graphs = not t.disable_cuda_graphs and differences.graphs_supported()
     if graphs and configs_in(spec, VarlenInnerAttention) and not given["dataloader"].max_num_documents:
@@ -114,12 +141,30 @@ def fill_fields(
         )
 
 
-def _optimizers(config: run.RunConfig, base: Any) -> list[Any]:
+def _optimizers(config: run.RunConfig, base: Any, before: dict[str, Any]) -> list[Any]:
+    o = config.optimizer
     groups: list[Any] = base.optim.optimizer.optimizers if base else []
-    if not (groups and keeps_groups(config, len(groups), optim.optimizer_values(groups[-1]))):
-        groups = [optim.group_config(config.optimizer)]
-    for group in groups:
-        optim.set_implementation(group, config.optimizer.implementation)
+    parts = [base.optim.optimizer, *groups[-1:]] if base else []
+    # Like a user's, TorchTitan's other optimizers need not have Adam's arguments.
+    is_adam = not groups or before["optimizer.name"] in ("Adam", "AdamW")
+    own = next((class_of(part).__name__ for part in reversed(parts) if is_own(part) or not is_adam), "")
+    places = {f.name for part in parts for f in fields(part)}
+    changes = optimizer_changes(config, before, own, places)
+    if changes:
+        require_one_group(config, len(groups))
+    is_new = not own and (not groups or "name" in changes)
+    if is_new:
+        groups = [optim.group_config(o)]
+    elif changes and groups:
+        changed = adam_arguments(o, changes, getattr(groups[0], "betas", ()))
+        groups = [replace(groups[0], **{k: v for k, v in changed.items() if hasattr(groups[0], k)})]
+    if (
+        is_new
+        or not is_user_base(config.job.base)
+        or changed_keys(config, before, "optimizer", ["implementation"])
+    ):
+        for group in groups:
+            optim.set_implementation(group, o.implementation)
     return groups
 
 
@@ -144,7 +189,9 @@ def _loader(
         return chat_loader(file, config)
     path = section.dataset_path
     if not (start and keep):
-        return text_loader(section.dataset or type(section)().dataset, path)
+        dataset = section.dataset or type(section)().dataset
+        require_dataset("training" if section is config.training else "validation", dataset, DATASETS)
+        return text_loader(dataset, path)
     if not path:
         return start
     if [hasattr(dataset.source, "path") for dataset in datasets_of(start)] != [True]:

@@ -58,6 +58,7 @@ def test_islands_agree_on_what_defines_the_run_and_not_on_what_is_local(tmp_path
     shared |= {k for k in keys() if k.startswith("semi_sync.") and ".guard." not in k} | {
         "data.assignment",
         "data.held_out",
+        "data.loader_ranks",
         "data.seed",
         "data.shards",
         "debug.seed",

@@ -1,0 +1,206 @@
+"""The whole package in examples/team_project trains on two real islands, through a Lighthouse and through a hub."""
+
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from unittest import mock
+
+import psutil
+import pytest
+
+from harness import real_run
+from harness.hub_islands import RUN
+from harness.real_run import HandStarted, local_run, offline
+from harness.releases import extract
+from tests.helpers import team_project
+from tests.helpers.doc_pages import blocks, follow
+from tests.helpers.hub_process import HubProcess
+from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
+from tests.helpers.timeouts import HANG_S
+
+pytestmark = [pytest.mark.titan03, pytest.mark.timeout(900), pytest.mark.real_processes]
+
+RECORDING = """
+import os
+
+from sums import config_registry, data
+
+sequence = data.SumLoader.sequence
+
+
+def recorded(self, number):
+    if number < 10**9:  # the others are held out
+        with open(f"read-{os.environ.get('SITE')}", "a") as file:
+            print(number, file=file)
+    return sequence(self, number)
+
+
+data.SumLoader.sequence = recorded
+everything = config_registry.everything
+"""
+EARLIER = """
+from sums import config_registry as team
+
+
+def config():
+    config = team.add_override(team.add_running_statistic(team.add_gain(team.small())))
+    config.hf_assets_path = "bundled:bpe2048"
+    config.model_spec.model.vocab_size = 2048
+    config.model_spec.model.tok_embeddings.num_embeddings = 2048
+    config.model_spec.model.lm_head.out_features = 2048
+    config.lr_scheduler.total_steps = 60
+    return config
+"""
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    folder = shutil.copytree(team_project.PROJECT, tmp_path / "project")
+    (folder / "recording.py").write_text(RECORDING)
+    monkeypatch.chdir(folder)
+    monkeypatch.syspath_prepend(team_project.PROJECT)
+    return folder
+
+
+@pytest.fixture(params=["lighthouse", "hub"])
+def start(request, project, monkeypatch):
+    """Start the run's server, and return a function that starts one island."""
+    with ExitStack() as stack:
+        if request.param == "hub":
+            hub = HubProcess(project, heartbeat_timeout_s=60.0)
+            stack.callback(hub.kill)
+            hub.start()
+            link = ["--transport.kind=hub", f"--transport.urls={hub.url}", "--semi_sync.method=decoupled"]
+        else:
+            lighthouse = stack.enter_context(LighthouseProcess(project, **PATIENT))
+            link = [f"--lighthouse.address={lighthouse.address}", "--island.advertise=127.0.0.1"]
+
+        def start(island, *flags, ranks=1):
+            monkeypatch.setenv("SITE", str(island))
+            flags = ("--island.id", str(island), "--job.base=recording:everything", *link, *flags)
+            started = HandStarted(project, project / "sums.toml", *flags, ranks=ranks, name=RUN, path=project)
+            stack.callback(started.stop)
+            return started
+
+        yield start
+
+
+def stop(*islands):
+    for island in islands:
+        for rank in psutil.Process(island.process.pid).children():
+            rank.send_signal(signal.SIGUSR1)
+    for island in islands:
+        assert island.end(HANG_S) == 0, island.output[-4000:]
+
+
+def merges(run, island):
+    return [
+        event
+        for event in run.events(island, "round")
+        if event["committed"] and island in event["participants"]
+    ]
+
+
+def test_two_islands_stop_join_late_and_resume_on_different_data(start, project):
+    slow = ("--training.steps=120", "--debug.pace_step_seconds=1.0")
+    run = start(0, *slow)
+    run.until(lambda: merges(run, 0), HANG_S)
+    late = start(1, *slow, ranks=2)
+    late.until(lambda: merges(run, 1), HANG_S)
+    stop(run, late)
+    assert [run.state(island)["state"] for island in (0, 1)] == ["resume", "resume"]
+    resumed = [
+        start(0, slow[0], "--debug.pace_step_seconds=0.3", ranks=2),
+        start(1, slow[0], "--debug.pace_step_seconds=0.3"),
+    ]
+    for island in resumed:
+        assert island.end(400) == 0, island.output[-4000:]
+    assert [run.state(island)["state"] for island in (0, 1)] == ["done", "done"]
+    assert "adds its behaviour to the trainer (ClippingTrainer)" in resumed[0].output
+
+    first, second = (Path(f"read-{island}").read_text().split() for island in (0, 1))
+    assert first and second and len({*first, *second}) == len(first) + len(second)
+    export = [
+        sys.executable,
+        "-m",
+        "torchtitan_diloco",
+        "export",
+        str(run.path),
+        "--output=model",
+        "--island=0",
+    ]
+    subprocess.run(export, env=offline(project), check=True, timeout=HANG_S)
+    weights = team_project.exported("model")
+    validations = run.events(0, "validation")
+    assert validations[-1]["loss"] < validations[0]["loss"] - 0.3
+    assert team_project.held_out_loss(weights) == pytest.approx(validations[-1]["loss"], abs=1e-5)
+
+
+def test_an_island_that_draws_the_batches_of_a_resumed_one_is_stopped(start):
+    flags = ("--data.loader_ranks=0", "--training.steps=1000", "--debug.pace_step_seconds=0.5")
+    run = start(0, *flags)
+    run.until(lambda: merges(run, 0), HANG_S)
+    stop(run)
+    run = start(0, *flags)
+    merged = len(merges(run, 0))
+    run.until(lambda: len(merges(run, 0)) > merged, HANG_S)
+    second = start(1, *flags)
+    assert second.end(HANG_S) != 0
+    assert "draw the same batches from the loader of job.base; set data.loader_ranks" in second.output
+    assert not run.events(1, "inner") and run.process.poll() is None
+
+
+def test_torchtitans_entry_point_trains_the_one_added_function(project):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "-m", "torchtitan.train"]
+    flags = (
+        "--module sums --config diloco --semi_sync.num_islands 1 --transport.kind memory --training.steps 10"
+    )
+    subprocess.run(
+        [*torchrun, *flags.split(), "--largest_weight", "0.25"],
+        env=offline(project),
+        check=True,
+        timeout=HANG_S,
+    )
+    export = [sys.executable, "-m", "torchtitan_diloco", "export", "outputs/sums", "--output=model"]
+    subprocess.run(export, env=offline(project), check=True, timeout=HANG_S)
+    assert team_project.exported("model")["gain"].max() < 0.4  # it began at 0.5
+
+
+def test_a_run_that_release_0_8_began_with_its_own_base_resumes(project, tmp_path):
+    """Its islands draw the same batches, which only a new run is stopped for."""
+    try:
+        extract("cf978b87", "torchtitan_diloco", tmp_path)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("needs git and a history that includes release 0.8.0")
+    (project / "earlier.py").write_text(EARLIER)
+    file = project / "sums.toml"
+    file.write_text(
+        file.read_text().partition("[data]")[0].replace("sums.config_registry:everything", "earlier:config")
+    )
+    with (
+        mock.patch.object(real_run, "REPO", tmp_path),
+        local_run(project, file, "--training.steps=20", name="sums", path=project) as run,
+    ):
+        assert run.end(400) == 0, run.output + run.errors
+    with local_run(project, file, "--training.steps=40", name="sums", path=project) as run:
+        assert run.end(400) == 0, run.output + run.errors
+    for island in (0, 1):
+        assert run.events(island, "start")[0]["package_version"] == "0.8.0"
+        assert (
+            run.incarnations(island)[1]
+            and min(event["step"] for event in run.incarnations(island)[1] if event["event"] == "inner") > 20
+        )
+    assert max(run.common_digests()) == 3
+
+
+def test_the_guide_works_as_written(project):
+    assert (project / "sums.toml").read_text().partition("\n\n")[2] in dict(blocks("guides/own-code.md"))[
+        "toml"
+    ]
+    transcript = follow(blocks("guides/own-code.md"), project)
+    assert dict(blocks("guides/own-code.md"))["text"] in transcript.of("validate")
+    assert "global parameters match" in transcript.of("run")
+    assert "12+30=" in transcript.of("generate")

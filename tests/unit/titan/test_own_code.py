@@ -1,0 +1,458 @@
+"""A team's own classes are kept as they are, or refused by name. The classes are those of examples/team_project."""
+
+import json
+import sys
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+
+import pytest
+import torch
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.metrics import MetricsProcessor
+from torchtitan.components.optimizer import LRSchedulersContainer
+from torchtitan.components.validate import Validator
+from torchtitan.config.override import derive, override
+from torchtitan.models.common.attention import FlexAttention
+from torchtitan.trainer import Trainer
+
+from harness.events import events
+from tests.helpers import held_out_run, team_project
+from tests.helpers.team_project import ALONE, PROJECT, island_config, train_island, train_plain
+from torchtitan_diloco import cli
+from torchtitan_diloco.config.load import load_config, to_toml
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.amendments import differences
+from torchtitan_diloco.outer.first_sequence import setting_name
+from torchtitan_diloco.titan.own_loader import FoldedData
+
+sys.path.append(str(PROJECT))
+
+from sums import config_registry as team
+from sums import data, training
+
+pytestmark = pytest.mark.ci
+ISLAND = Path("outputs/run/island-0")
+TWO = 'job = {edition = 2, base = "team:config"}\nsemi_sync = {method = "diloco", num_islands = 2}\n'
+CORPUS = """
+[[data.sources]]
+path = "corpus"
+prepare_from = "text.txt"
+[data]
+held_out = 0.1
+shards = 2
+[validation]
+enable = true
+"""
+
+
+@pytest.fixture
+def use(tmp_path, monkeypatch):
+    """Return a function that makes job.base the team's small config with the given changes, and returns that function."""
+    monkeypatch.chdir(tmp_path)
+
+    def use(*changes, text=ALONE):
+        def function():
+            config = team.small()
+            del config.model_spec.model.layers[1:]
+            config.training.steps = 4
+            config.checkpoint.interval = 2
+            for change in changes:
+                config = change(config) or config
+            return config
+
+        team_project.register(monkeypatch, function, text)
+        return function
+
+    return use
+
+
+def validate(capsys, *flags):
+    code = cli.dispatch(["validate", "run.toml", *flags])
+    return code, "".join(capsys.readouterr())
+
+
+def with_stock_tokenizer(config):
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+    Path("text.txt").write_text("\n\n".join(f"And the king had {i} sons in the land." for i in range(200)))
+    config.tokenizer = HuggingFaceTokenizer.Config()
+    config.hf_assets_path = "bundled:bpe2048"
+    llama = config.model_spec.model
+    llama.vocab_size = llama.tok_embeddings.num_embeddings = llama.lm_head.out_features = 2048
+
+
+def with_text_loader(config):
+    config.dataloader = data.NoSpacesLoader.Config(dataset="sums", infinite=False)
+
+
+def with_registered_dataset(config):
+    config.dataloader = data.HuggingFaceTextDataLoader.Config(dataset="sums")
+
+
+class CountingCheckpoints(CheckpointManager):
+    @dataclass(kw_only=True, slots=True)
+    class Config(CheckpointManager.Config):
+        log: str = "saves"
+
+    def __init__(self, config, **arguments):
+        super().__init__(config, **arguments)
+        self.log = Path(config.log)
+
+    def dcp_save(self, state_dict, checkpoint_id, *arguments, **named):
+        self.log.write_text(checkpoint_id)
+        return super().dcp_save(state_dict, checkpoint_id, *arguments, **named)
+
+
+class QuietValidator(Validator):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Validator.Config):
+        pass
+
+    def validate(self, model_parts, step):
+        Path("validated").write_text(str(step))
+        super().validate(model_parts, step)
+
+
+class DoubledQueries(FlexAttention):
+    @dataclass(kw_only=True, slots=True)
+    class Config(FlexAttention.Config):
+        factor: float = 2.0
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.factor = config.factor
+
+    def forward(self, q_BLNH, k_BLNH, v_BLNH, **options):
+        return super().forward(self.factor * q_BLNH, k_BLNH, v_BLNH, **options)
+
+
+def with_checkpointer(config):
+    config.checkpoint = derive(config.checkpoint, CountingCheckpoints.Config)
+
+
+def with_validator_subclass(config):
+    config.validator = QuietValidator.Config(
+        enable=True, steps=1, dataloader=data.SumLoader.Config(first=999)
+    )
+
+
+@override(target=MetricsProcessor.Config)
+def json_metrics(config):
+    return derive(config, training.JsonMetrics.Config)
+
+
+CHANGES = (
+    *team.EXTENSIONS,
+    with_text_loader,
+    with_registered_dataset,
+    with_checkpointer,
+    with_validator_subclass,
+)
+
+
+@pytest.mark.parametrize(
+    "changes", [(), *zip(CHANGES), team.EXTENSIONS], ids=lambda c: c[0].__name__ if len(c) == 1 else len(c)
+)
+def test_one_island_equals_plain_torchtitan_bit_for_bit(use, changes):
+    function = use(*changes)
+    plain = train_plain(function())
+    island = train_island()
+    assert len(plain["logged"]) == 4
+    assert (island["logged"], island["weights"]) == (plain["logged"], plain["weights"])
+
+
+def test_the_teams_components_do_their_work_and_resume_exactly(use):
+    use(*team.EXTENSIONS, with_checkpointer)
+    whole = train_island("--job.name=whole")
+    train_island("--training.steps=2", "--lr_scheduler.total_steps=4")
+    resumed = train_island()
+    assert (resumed["logged"], resumed["weights"]) == (whole["logged"][2:], whole["weights"])
+    assert resumed["class"] == "ClippingTrainer"
+    lines = map(json.loads, (ISLAND / "losses.jsonl").read_text().splitlines())
+    assert [line["loss"] for line in lines] == [event["loss"] for event in events(ISLAND, "inner")]
+    assert "step-4" in Path("saves").read_text()
+    assert [event["step"] for event in events(ISLAND, "validation")] == [1, 2, 4]
+
+
+def test_a_subclass_of_the_validator_and_an_override_of_the_metrics_are_kept(use):
+    use(with_validator_subclass, lambda config: config.override.imports.append(f"{__name__}.json_metrics"))
+    train_island()
+    assert Path("validated").read_text() == "4" and len(events(ISLAND, "validation")) == 2
+    assert len((ISLAND / "losses.jsonl").read_text().splitlines()) == len(events(ISLAND, "inner")) == 4
+
+
+def test_a_subclass_of_flex_attention_keeps_its_forward_on_a_cpu(use):
+    def doubled(config):
+        attention = config.model_spec.model.layers[0].attention
+        attention.inner_attention = derive(attention.inner_attention, DoubledQueries.Config)
+
+    use()
+    stock = train_island("--job.name=stock")
+    use(doubled)
+    assert train_island()["logged"] != stock["logged"]
+
+
+def test_what_a_trainer_does_after_its_loop_is_not_skipped(use):
+    class Reporting(Trainer):
+        @dataclass(kw_only=True, slots=True)
+        class Config(Trainer.Config):
+            pass
+
+        def train(self):
+            super().train()
+            Path("report").write_text(str(self.step))
+
+    use(lambda config: derive(config, Reporting.Config))
+    train_island()
+    assert Path("report").read_text() == "4"
+
+
+def test_a_loader_that_ends_saves_the_last_step(use):
+    use(with_text_loader)
+    steps = train_island(
+        "--training.steps=1000", "--checkpoint.interval=1000", "--training.local_batch_size=100"
+    )
+    assert 2 < steps["steps"] == len(steps["logged"]) < 20
+    assert (ISLAND / f"checkpoint/step-{steps['steps']}").is_dir()
+    assert "no more data" in (ISLAND / "state.json").read_text()
+
+
+def test_the_file_changes_only_what_it_names(use):
+    use(team.add_optimizer, team.add_checkpointing_policy, with_text_loader)
+    config = island_config(
+        "--optimizer.lr=0.5",
+        "--optimizer.beta2=0.25",
+        "--training.dataset=c4",
+        "--activation_checkpoint.debug",
+    )
+    (group,) = config.optimizer.param_groups
+    assert (group.optimizer_name, group.optimizer_kwargs) == ("Lion", {"lr": 0.5, "betas": (0.9, 0.25)})
+    assert config.dataloader == data.NoSpacesLoader.Config(dataset="c4", infinite=False)
+    assert config.activation_checkpoint == training.FirstLayerAC.Config(debug=True)
+
+
+def test_a_loaders_jsonl_file_is_not_taken_for_conversations(use):
+    use(lambda config: setattr(config.dataloader, "dataset_path", "documents.jsonl"))
+    config = island_config()
+    assert (
+        config.dataloader == data.SumLoader.Config(dataset_path="documents.jsonl")
+        and not config.chat_encoding
+    )
+
+
+def test_values_that_no_file_can_hold_survive_the_saved_configuration(use):
+    def exotic(config):
+        config.lr_scheduler.decay_type = "inverse_sqrt"
+        config.dataloader.dataset_path = ["a", "b"]
+
+    use(team.add_optimizer, team.add_schedule, exotic)
+    first = load_config("run.toml").config
+    Path("run.toml").write_text(to_toml(first))
+    assert load_config("run.toml").config == first
+    assert island_config().dataloader.dataset_path == ["a", "b"]
+    train_island()
+    assert cli.dispatch(["export", "outputs/run", "-o", "model"]) == 0
+
+
+class StepSchedule(LRSchedulersContainer):
+    @dataclass(kw_only=True, slots=True)
+    class Config(LRSchedulersContainer.Config):
+        def build(self, *, optimizers, training_steps):
+            return StepSchedule(optimizers)
+
+    def __init__(self, optimizers):
+        self.schedulers = [torch.optim.lr_scheduler.StepLR(each, 2) for each in optimizers]
+
+
+class OwnLoop(Trainer):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Trainer.Config):
+        pass
+
+    def train(self):
+        self.model_parts[0].train()
+        self.train_step(iter(self.dataloader))
+
+
+class Clashing(Trainer):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Trainer.Config):
+        pass
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.method = "ours"
+
+
+@pytest.mark.parametrize(
+    "change, text, message",
+    [
+        (
+            team.add_optimizer,
+            "optimizer.eps = 0.1",
+            "optimizer.eps: LionOptimizers of job.base has no such setting",
+        ),
+        (team.add_optimizer, 'optimizer.name = "Muon"', "optimizer.name: LionOptimizers"),
+        (team.add_optimizer, 'optimizer.param_groups = [{pattern = "norm"}]', "optimizer.param_groups: Lion"),
+        (team.add_optimizer, 'semi_sync.merge.method = "fisher"', '"Lion", which has no Adam moments'),
+        (team.add_loss, "loss.z_loss = 0.1", "loss.z_loss: needs the cross-entropy"),
+        (team.add_loss, "loss.num_chunks = 2", "not chunked"),
+        (team.add_validator, "validation.sequences = 8", "validation.sequences: SumValidator"),
+        (team.add_metrics, "training.dataloader.num_workers = 2", "num_workers: SumLoader"),
+        (with_registered_dataset, 'training.dataset = "sum"', '"sum" is not among'),
+        (team.add_metrics, 'data.sources = [{path = "corpus"}]', "job.base has CharacterTokenizer"),
+        (team.add_metrics, "data = {loader_ranks = 1, shared = false}", "data.loader_ranks: (1) splits"),
+        (lambda c: setattr(c, "lr_scheduler", StepSchedule.Config()), "", "does not use LambdaLR"),
+        (lambda c: derive(c, OwnLoop.Config), "", "OwnLoop.train never calls batch_generator"),
+        (lambda c: derive(c, Clashing.Config), "", "Clashing defines method"),
+    ],
+)
+def test_validate_refuses_by_name(use, change, text, message, capsys):
+    use(change, text=f'job.base = "team:config"\nsemi_sync.method = "diloco"\n{text}')
+    code, output = validate(capsys)
+    assert code == 2 and message in output, output
+
+
+def test_validate_names_what_is_wrapped_replaced_and_changed(use, capsys):
+    use(*team.EXTENSIONS, with_stock_tokenizer, text=TWO + CORPUS)
+    code, output = validate(capsys, "--training.steps=8")
+    assert code == 0
+    assert "adds its behaviour to the trainer (ClippingTrainer), metrics (JsonMetrics), tokenizer" in output
+    assert "warning: job.base: dataloader is CorpusDataLoader instead of the function's SumLoader" in output
+    assert "changes dump_folder, training.steps\n" in output
+    assert "SumValidator reads its own data, so validation on the held-out share is off" in output
+    assert load_config("run.toml").config.validation.sequences == 0
+
+
+@pytest.mark.parametrize(
+    "flags, is_warned", [((), True), (("--data.loader_ranks=1",), False), (("--data.shared=false",), False)]
+)
+def test_validate_warns_of_a_loader_that_does_not_know_its_island(use, flags, is_warned, capsys):
+    use(text=TWO)
+    code, output = validate(capsys, *flags)
+    assert code == 0 and ("all islands may train on the same batches" in output) == is_warned
+
+
+# ---- data ------------------------------------------------------------------------------------------------------------
+
+
+class Numbers(data.SumLoader):
+    @dataclass(kw_only=True, slots=True)
+    class Config(data.SumLoader.Config):
+        pass
+
+    def sequence(self, number):
+        return [number] * (self.seq_len + 1)
+
+
+def read(island, ranks, steps, saved=None):
+    """Return the documents that all ranks of one of two islands read, and their checkpoint state."""
+    numbers = []
+    state = {}
+    for rank in range(ranks):
+        folded = FoldedData(4, island, 2)
+        shape = {"tokenizer": None, "seq_len": 1, "local_batch_size": 1}
+        loader = folded.intercept(Numbers.Config()).build(dp_rank=rank, dp_world_size=ranks, **shape)
+        if saved:
+            folded.load_state_dict(saved)
+        numbers += [int(labels) for _, labels in islice(loader, steps)]
+        state |= folded.state_dict()
+    return numbers, state
+
+
+def test_an_island_with_as_many_ranks_as_parts_is_a_replica_group_of_torchft():
+    assert read(island=1, ranks=4, steps=2)[0] == [4, 12, 5, 13, 6, 14, 7, 15]
+
+
+@pytest.mark.parametrize("first, then", [(1, 4), (4, 1), (3, 2), (2, 6), (8, 3)])
+def test_no_document_repeats_between_unequal_islands_or_after_a_change_of_ranks(first, then):
+    before, saved = read(0, first, 5)
+    numbers = [*before, *read(0, then, 7, saved)[0], *read(1, then, 9)[0]]
+    assert len(set(numbers)) == len(numbers) == 5 * first + 16 * then
+
+
+def test_an_added_island_is_refused_until_the_data_is_split_for_it():
+    with pytest.raises(UserError, match=r"raise semi_sync\.num_islands"):
+        FoldedData(4, 2, 2)
+
+
+@pytest.mark.parametrize("before, after", [(0, 2), (2, 3)])
+def test_another_split_reads_from_the_beginning_with_a_warning(use, before, after, caplog):
+    use()
+    train_island(f"--data.loader_ranks={before}", "--training.steps=2")
+    assert train_island(f"--data.loader_ranks={after}")["steps"] == 4
+    assert "reads its part from the beginning" in caplog.text
+
+
+def test_a_position_that_does_not_fit_gets_the_remedy_for_the_data(use):
+    use()
+    train_island("--data.loader_ranks=2", "--training.steps=2")
+    with pytest.raises(UserError, match=r"exclude_from_loading = \[\"dataloader\"\]"):
+        train_island()
+
+
+@pytest.mark.parametrize(
+    "other, is_refused",
+    [((1, "ab", 0), True), ((0, "ab", 0), False), ((1, "cd", 0), False), ((1, "ab", 2), False)],
+)
+def test_only_the_same_first_sequence_at_another_island_is_a_difference(other, is_refused):
+    mine = {setting_name(0, "ab", 0): None}
+    assert bool(differences(mine, {setting_name(*other): None}, ())) == is_refused
+    assert not differences(mine, {}, ())
+
+
+# ---- export, eval and generate -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("method", ["none", "diloco"])
+def test_the_export_has_exactly_the_trained_model(use, method, capsys, monkeypatch):
+    use()
+    team_project.register(monkeypatch, team.everything)
+    memory = ["--transport.kind=memory", "--semi_sync.sync_every=2"] if method == "diloco" else []
+    train_island(f"--semi_sync.method={method}", "--training.steps=4", *memory)
+    assert cli.dispatch(["export", "outputs/run", "-o", "model"]) == 0
+    assert "the format is safetensors, because" in capsys.readouterr().out
+    loss = team_project.held_out_loss(team_project.exported("model"))
+    assert loss == pytest.approx(events(ISLAND, "validation")[-1]["loss"], abs=1e-6)
+    assert cli.dispatch(["export", "outputs/run", "-o", "dcp", "--format=dcp"]) == 0
+    capsys.readouterr()
+    assert (
+        cli.dispatch(["generate", "outputs/run", "--prompt=12+3", "--max-new-tokens=40", "--temperature=0"])
+        == 0
+    )
+    text = capsys.readouterr().out.rstrip("\n")
+    assert text.startswith("12+3") and len(text) == 44 and set(text) <= set(data.ALPHABET)
+
+
+def with_other_eps(config):
+    config.model_spec.model.layers[0].ffn_norm.eps = 0.1
+
+
+@pytest.mark.parametrize(
+    "change, name",
+    [
+        (team.add_gain, "GainedLlama"),
+        (team.add_running_statistic, "NormalizedEmbedding"),
+        (team.add_override, "SigmoidFeedForward"),
+        (with_other_eps, "model.norm_eps"),
+        (team.add_optimizer, ""),
+    ],
+)
+def test_eval_scores_the_trained_model_and_no_export_declares_another(use, change, name, capsys):
+    use(with_stock_tokenizer, change, text=ALONE + CORPUS)
+    train_island("--validation.steps=-1")
+    run = Path("outputs/run")
+    assert held_out_run.evaluate(run)["loss"] == pytest.approx(held_out_run.validations(run)[4], abs=1e-5)
+    code = cli.dispatch(["export", str(run), "-o", "model", "--format=hf"])
+    if name:
+        assert code == 2 and f"{name}; give --format safetensors" in capsys.readouterr().err
+    assert Path("model/config.json").exists() == (not name)
+
+
+def test_an_own_tokenizer_is_never_exported_or_scored_as_another(use, capsys):
+    use()
+    train_island()
+    assert cli.dispatch(["export", "outputs/run", "-o", "model", "--format=hf"]) == 2
+    assert cli.dispatch(["eval", "outputs/run", "--data=."]) == 2
+    assert capsys.readouterr().err.count("CharacterTokenizer") == 2

@@ -1,0 +1,85 @@
+"""Build the model that a run trains, for the commands that have no trainer."""
+
+from copy import deepcopy
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import torch
+from torchtitan.tools import utils
+
+from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig, TrainingConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.titan.errors import refused_by_torchtitan
+from torchtitan_diloco.titan.generate_catalog import base_config
+from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.own_base import override_parts
+from torchtitan_diloco.titan.translate import trainer_config
+from torchtitan_diloco.titan.version import V04
+
+_DEGREES = ("tensor", "context", "pipeline", "expert")
+
+
+class BuiltModel(NamedTuple):
+    """The result of `build_model`.
+
+    Attributes:
+        spec: The result of `run_model`, from which the model's identity is derived.
+        architecture: The model's config after the trainer's changes.
+        module: The unsharded model, on the meta device.
+    """
+
+    spec: Any
+    architecture: Any
+    module: Any
+
+
+def build_model(run: RunConfig, *, to_run: bool = False) -> BuiltModel:
+    """Build a run's model. Raises UserError.
+
+    As in TorchTitan's trainer, the config comes from `run_model`, is updated from the trainer's config, and then gets the
+    overrides. ``to_run`` prepares it for forward passes on this machine's device.
+    """
+    is_own = is_user_base(run.job.base)
+    if to_run:
+        # The backend is part of what identifies the user's model.
+        backend = run.parallelism.expert_parallel_comm_backend if is_own else "standard"
+        run = replace(run, parallelism=ParallelismConfig(expert_parallel_comm_backend=backend))
+    spec = run_model(run, converts=False)  # converters need specific hardware, and do not affect names
+    config = None
+    dtype = torch.float32
+    if to_run:
+        training = TrainingConfig(
+            seq_len=run.training.seq_len, mixed_precision_param=run.training.mixed_precision_param
+        )
+        config = trainer_config(Trainer.Config, RunConfig(training=training), model_spec=spec)
+        cpu.adapt_config(config)
+        dtype = getattr(torch, config.training.mixed_precision_param)
+        if getattr(spec.model, "mtp_layers", None):  # only the next token is scored
+            spec.model.mtp_layers = []
+    architecture = spec.model
+    if is_own:
+        architecture = _as_trained(run, deepcopy(spec), to_run)
+    elif to_run and not V04:
+        architecture.update_from_config(config=config)
+    with torch.device("meta"), utils.set_default_dtype(dtype):
+        return BuiltModel(spec, architecture, architecture.build())
+
+
+def _as_trained(run: RunConfig, spec: Any, to_run: bool) -> Any:
+    """Return the model's config after the changes that the trainer makes for the config of the user's function."""
+    config = base_config(run.job.base)
+    with refused_by_torchtitan("job.base"):
+        if V04:
+            config = config.original
+            config.model = spec.model
+            override_parts(config, ["model"])
+            return config.model
+        config.model_spec = spec
+        config.training.seq_len = run.training.seq_len
+        for name in _DEGREES if to_run else ():
+            setattr(config.parallelism, f"{name}_parallel_degree", 1)
+        spec.model.update_from_config(config=config)
+        override_parts(config, ["model_spec"])
+        return spec.model

@@ -1,0 +1,98 @@
+"""Refuse the settings that cannot work with a component of the user's, and warn of a loader that islands cannot split."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any
+
+import torch
+
+from torchtitan_diloco.checkpoint.model_record import resumed_record
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.tokenizer import own_tokenizer
+from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.titan.lr_schedule import require_lambda_schedule
+from torchtitan_diloco.titan.own_base import override_parts
+from torchtitan_diloco.titan.own_classes import class_of, overridden
+from torchtitan_diloco.titan.param_groups import GroupedOptimizers
+from torchtitan_diloco.titan.upstream_loader import is_splittable
+from torchtitan_diloco.titan.validation import OwnValidator
+from torchtitan_diloco.titan.version import V04
+
+
+def require_usable_parts(run: RunConfig, config: Any) -> None:
+    """Raise UserError if the run's settings need something that a component in the trainer's ``config`` lacks."""
+    if (name := own_tokenizer(run)) and run.data.sources:
+        _require_tokenized(run, config, name)
+    schedule = type(config.lr_scheduler)
+    if run.training.cooldown_tokens and "build" in overridden(schedule):
+        raise UserError(
+            f"training.cooldown_tokens: sets lr_scheduler.decay_ratio, which {schedule.__qualname__} of job.base may "
+            "ignore; remove it, and give the branch training.tokens and a schedule that decays"
+        )
+    if schedulers := _trial_schedule(config):
+        require_lambda_schedule(schedulers)
+    if isinstance(config.optimizer, GroupedOptimizers.Config) and _overrides_optimizer(config):
+        key = "optimizer.param_groups" if run.optimizer.param_groups else "optimizer.name"
+        raise UserError(
+            f"{key}: an override of job.base replaces the optimizer that applies it; remove one of them"
+        )
+
+
+def part_notes(run: RunConfig, config: Any) -> Iterator[Finding]:
+    """Say how the islands divide the function's data, and which features are off."""
+    loader = class_of(config.dataloader).__name__
+    is_shared = run.data.shared and run.semi_sync.num_islands > 1 and not run.data.sources
+    if run.data.loader_ranks:
+        world = run.data.loader_ranks * run.semi_sync.num_islands
+        yield Finding(
+            f"data.loader_ranks: {loader} is built with dp_world_size = {world}, and each island has its own dp_ranks",
+            severity="note",
+        )
+    elif is_shared and is_splittable(config.dataloader):
+        yield Finding(f"job.base: the documents of {loader} are split among the islands", severity="note")
+    elif is_shared:
+        yield Finding(
+            f"data.loader_ranks: is not set, so {loader} does not know its island, and all islands may train on the "
+            "same batches",
+            "set it to the data-parallel ranks of the largest island, or set data.shared = false if your code "
+            "splits the data by island (docs/guides/own-code.md#split-your-loaders-data)",
+        )
+    if issubclass(validator := class_of(config.validator), OwnValidator) and run.data.held_out:
+        yield Finding(
+            f"data.held_out: {validator.__name__} reads its own data, so validation on the held-out share is off",
+            "`eval` scores that share",
+            severity="note",
+        )
+
+
+def _require_tokenized(run: RunConfig, config: Any, name: str) -> None:
+    """A run that has begun keeps its corpus, because a refusal could no longer change what its model has learned."""
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+    remedy = "remove [[data.sources]] to train with the function's loader"
+    if not issubclass(class_of(config.tokenizer), HuggingFaceTokenizer):
+        raise UserError(f"data.sources: need a HuggingFaceTokenizer, and job.base has {name}; {remedy}")
+    if any(source.prepare_from for source in run.data.sources) and resumed_record(run) is None:
+        raise UserError(
+            f"data.sources: prepare_from would encode the text without {name}, the tokenizer of job.base; {remedy}, "
+            "or give token files that this tokenizer has made"
+        )
+
+
+def _trial_schedule(config: Any) -> Any:
+    """Build the schedule for an optimizer of one parameter. Return None if it needs the real one."""
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
+    if not overridden(type(config.lr_scheduler)):
+        return None
+    with suppress(Exception):  # the user's code can raise anything, and the trainer checks the real schedule
+        return config.lr_scheduler.build(optimizers=[optimizer], training_steps=config.training.steps)
+    return None
+
+
+def _overrides_optimizer(config: Any) -> bool:
+    if not config.override.imports:
+        return False
+    trial = deepcopy(config)
+    override_parts(trial, ["optim" if V04 else "optimizer"])
+    return not isinstance(trial.optimizer, GroupedOptimizers.Config)
