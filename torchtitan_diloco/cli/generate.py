@@ -16,6 +16,7 @@ from torchtitan_diloco.cli.export import AverageOption, is_export, select
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
+from torchtitan_diloco.titan.version import INSTALL_TRANSFORMERS
 
 TOP_K = 50
 
@@ -91,9 +92,7 @@ def generate(options: Generate) -> str:
 
 def _require_transformers() -> None:
     if find_spec("transformers") is None:
-        raise UserError(
-            'generate needs transformers; run `pip install -c constraints.txt ".[transformers]"` in the checkout'
-        )
+        raise UserError(f"generate needs transformers; run `{INSTALL_TRANSFORMERS}` in the checkout")
 
 
 def _continue(folder: Path, options: Generate) -> str:

@@ -60,7 +60,7 @@ class InitOptions:
     ] = None
     """A Hugging Face tokenizer, given as its folder or its Hub name (OWNER/NAME); or bundled:bpe2048."""
     model: Annotated[str | None, shown("MODEL", "the recipe's model, with random weights")] = None
-    """Continue this pretrained Llama or Qwen3 model, given as its folder or its Hub name (OWNER/NAME). With --sites,
+    """Continue this pretrained dense language model, given as its folder or its Hub name (OWNER/NAME). With --sites,
     a flavor such as llama3:8B or qwen3:14B trains from scratch.
     """
     hf_config: Annotated[str | None, shown("FILE", "that in --model")] = None

@@ -7,6 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS, Shape
 from torchtitan_diloco.config.schema.titan import ModelConfig
 from torchtitan_diloco.errors import UserError
@@ -103,12 +104,25 @@ def differences(shape: Shape, fields: dict[str, Any]) -> dict[str, str]:
 
 def model_settings(path: Path) -> dict[str, Any]:
     """Return the settings, by dotted key, for a config.json or its folder. Raises UserError."""
+    file = path if path.suffix == ".json" else path / FILE
+    if read(file).get("model_type") not in (*_FAMILIES, *_BY_FLAVOR):
+        try:
+            return hf_fields.settings(json.loads(file.read_bytes()))
+        except ValueError as error:
+            raise UserError(f"{file} cannot be used: {error}") from error
     shape = read_shape(path)
     return {f"model.{key}": getattr(shape, key) for key in ("name", *_FIELDS, "rope_scaling")}
 
 
+def shape_in(settings: dict[str, Any]) -> Shape:
+    """Return the shape in a result of `model_settings`."""
+    if text := settings.get("model.hf_fields"):
+        return hf_fields.shape(json.loads(text))
+    return Shape(**{key.removeprefix("model."): value for key, value in settings.items()})
+
+
 def read_shape(path: Path) -> Shape:
-    """Return the shape for a config.json or its folder. Raises UserError."""
+    """Return the shape for the config.json of a Llama or Qwen3, or its folder. Raises UserError."""
     file = path if path.suffix == ".json" else path / FILE
     fields = read(file)
     if fields.get("model_type") not in _FAMILIES:

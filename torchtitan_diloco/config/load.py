@@ -35,7 +35,7 @@ from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
 from torchtitan_diloco.config.schema.fields import display_name, get, items, keys, put
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError, Problems
 from torchtitan_diloco.config.validation.lighthouse import founder_notes
@@ -391,8 +391,8 @@ class _Loader:
         model_of_base = (self.base.values.get("model.name"), self.base.values.get("model.flavor"))
         self.read_hf_config(run)
         run = combine((self.base, *layers))
-        if (run.model.name, run.model.flavor) == model_of_base:
-            return  # a user's own model is not in the catalog
+        if (run.model.name, run.model.flavor) == model_of_base or run.model.name == TRANSFORMERS:
+            return  # neither a user's own model nor one of transformers is in the catalog
         for key, message in unknown_model(run.model.name, run.model.flavor):
             if not self.bad(layers).intersection(("model.name", "model.flavor")):
                 self.problems.add(place(key, layers), key, message)

@@ -105,6 +105,7 @@ def export(
                     dtype,
                     _adds_bos(trained.record, config, done),
                     chat == "transformers",
+                    getattr(model.architecture, "hf_fields", None),
                 )
                 done.for_transformers = (folder / "config.json").is_file()
             if checkpoint.earlier:

@@ -27,7 +27,8 @@ def continue_text(
 ) -> str | None:
     """Return the prompt and at most ``tokens`` more, or None if ``transformers`` can run the model. Raises UserError."""
     trained = TrainedModel.of(checkpoint, config)
-    if not trained.not_in_transformers() and trained.model.fits_hf() and trained.declared_shape().name:
+    is_described = trained.declared_shape().name or trained.config.model.hf_fields
+    if is_described and not trained.not_in_transformers() and trained.model.fits_hf():
         return None
     config = trained.config
     folder = resolve(config.model.hf_assets_path)

@@ -18,21 +18,33 @@ _SPECIAL = ("bos_token", "eos_token", "pad_token")
 
 
 def write_assets(
-    source: Path, folder: Path, shape: Shape, dtype: str, add_bos: bool | None = True, chat: bool = False
+    source: Path,
+    folder: Path,
+    shape: Shape,
+    dtype: str,
+    add_bos: bool | None = True,
+    chat: bool = False,
+    own_fields: dict[str, Any] | None = None,
 ) -> list[str]:
     """Write the tokenizer and the configs. Outside Llama and Qwen, config.json must come from ``source``. Return notes.
 
     ``add_bos``: training started each document with the tokenizer's BOS token, if it has one. ``chat``: it was on
-    conversations, so generation also stops at the token that ends their answers.
+    conversations, so generation also stops at the token that ends their answers. ``own_fields`` is the config.json of a
+    model that ``transformers`` has built.
     """
     lacking = copy_assets(source, folder, shape.dim, shape.n_layers, shape.vocab_size)
     original, target = source / hf_config.FILE, folder / hf_config.FILE
     fields = _optional(original)
     notes = []
-    if found := hf_config.differences(shape, fields):
+    if not own_fields and (found := hf_config.differences(shape, fields)):
         target.unlink(missing_ok=True)
         notes.append(f"{original} describes another model and was not copied: {'; '.join(found.values())}")
-    if shape.name:
+    if own_fields:
+        precision = {name: dtype for name in ("dtype", "torch_dtype") if name in own_fields} or {
+            "dtype": dtype
+        }
+        target.write_text(json.dumps(own_fields | precision, indent=2) + "\n")
+    elif shape.name:
         document = hf_config.describe(shape) | _token_ids(source, fields) | {"torch_dtype": dtype}
         target.write_text(json.dumps(document, indent=2) + "\n")
     elif lacking:

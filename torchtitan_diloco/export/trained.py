@@ -90,7 +90,7 @@ class TrainedModel:
 
     def _own_computation(self) -> list[str]:
         """Name the modules and settings by which the user's model may compute something else than its family."""
-        if not is_user_base(self.config.job.base):
+        if not is_user_base(self.config.job.base) or self.config.model.hf_fields:
             return []
         names = [
             kind.__name__

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.folders import LAUNCH_RECORD, island_folder, run_f
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island, island_configs
 from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.schema.shape import FLEX_HEAD_DIM
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.lighthouse import is_queued
@@ -40,13 +41,10 @@ from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
 from torchtitan_diloco.planning.epochs import epoch_warnings, estimated_island_tokens, source_uses
 from torchtitan_diloco.planning.length import estimated_clock_warnings
-from torchtitan_diloco.planning.model_size import known_shape, parameter_count
+from torchtitan_diloco.planning.model_size import approximate_shape, parameter_count
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.network import broken_transport, sites_of
 from torchtitan_diloco.user_command import require_program
-
-FLEX_HEAD_DIM = 16
-"""The smallest head that PyTorch 2.14 compiles FlexAttention for."""
 
 
 class Subject:
@@ -265,14 +263,14 @@ def branch(run: Subject) -> Iterable[str]:
 def initial_weights(run: Subject) -> Iterator[str]:
     for view in run.views:
         with suppress(UserError):  # other checks report an impossible shape or cooldown
-            yield from warm_start_findings(with_cooldown(view), run.model.shape())
+            yield from warm_start_findings(with_cooldown(view), run.model.shape(), run.model.hf_tensors())
 
 
 def estimates(run: Subject) -> Iterator[str]:
     """Check the merge's cost, the islands' shares and the sources' epochs, at the speeds that `plan` assumes."""
     config = run.resolved.config
     file = run.resolved.path
-    if not (run.may_import_torch or known_shape(config)):
+    if not (run.may_import_torch or approximate_shape(config)):
         return
     shares = estimated_shares(config, file)
     yield from merging_warnings(config, parameter_count(config))

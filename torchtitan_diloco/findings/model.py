@@ -3,13 +3,14 @@
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from torchtitan_diloco.checkpoint.initial_tensors import Shapes
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape, configured_shape
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.param_groups import group_findings
 from torchtitan_diloco.errors import Finding
-from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
+from torchtitan_diloco.planning.model_size import approximate_shape, known_shape, tensor_shapes
 
 if TYPE_CHECKING:
     from torchtitan_diloco.export.model import BlankModel
@@ -36,8 +37,14 @@ class ModelFacts:
 
             return shape_of(self._built.spec.model)
         model = self._config.model
+        if model.hf_fields:
+            return approximate_shape(self._config)
         flavor = None if is_user_base(self._config.job.base) else flavor_shape(model.name, model.flavor)
         return configured_shape(flavor, model) if flavor else None
+
+    def hf_tensors(self) -> Shapes | None:
+        """Return the tensors of a built model of ``transformers``, as that package saves them."""
+        return saved_tensors(self._built) if self._built and self._config.model.hf_fields else None
 
     def group_findings(self, view: RunConfig) -> Iterator[Finding]:
         """Check an island's parameter groups, if the parameters' names are known."""
@@ -68,6 +75,7 @@ class ModelFacts:
         shape = self.shape()
         if (
             shape is None
+            or config.model.hf_fields
             or config.model.freeze
             or (config.optimizer.param_groups and not self._listed_shape())
         ):
@@ -96,3 +104,8 @@ def checked_shape(config: RunConfig) -> Shape:
     shape = model.shape()
     assert shape is not None
     return shape
+
+
+def saved_tensors(model: "BlankModel") -> Shapes:
+    """Return the shapes of a model's tensors in Hugging Face's format."""
+    return {name: tuple(tensor.shape) for name, tensor in model.adapter().to_hf(model.blank).items()}

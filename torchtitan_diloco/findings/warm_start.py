@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
@@ -36,10 +37,13 @@ _STATES = {"optimizer": "the optimizer's state", "train_state": "the step"}
 _KEEP_LAYERS = "raise model.n_layers to keep all of them"
 
 
-def warm_start_findings(config: RunConfig, shape: Shape | None) -> Iterator[Finding]:
+def warm_start_findings(
+    config: RunConfig, shape: Shape | None, tensors: Shapes | None = None
+) -> Iterator[Finding]:
     """Yield the findings about an island's initial weights, if they are here and it has no checkpoint of its own.
 
-    Weights that the job would refuse are an error. Those that this machine cannot check are a warning.
+    Weights that the job would refuse are an error. Those that this machine cannot check are a warning. ``tensors`` are
+    the Hugging Face tensors of a model that has been built.
     """
     checkpoint = config.checkpoint
     path = checkpoint.initial_load_path or config.model.hf_assets_path * checkpoint.initial_load_in_hf
@@ -49,7 +53,7 @@ def warm_start_findings(config: RunConfig, shape: Shape | None) -> Iterator[Find
     try:
         require_checkpoint(folder, checkpoint.initial_load_in_hf)
         if checkpoint.initial_load_in_hf:
-            yield from _hf_findings(config, shape, folder)
+            yield from _hf_findings(config, shape, folder, tensors)
         else:
             yield from _checkpoint_findings(config, shape, folder)
     except UserError as error:
@@ -67,9 +71,12 @@ def _wanted(config: RunConfig, tensors: Callable[[Shape], Shapes]) -> Wanted:
     return Wanted(shapes=tensors(shape), ignored=checkpoint.initial_load_ignore)
 
 
-def _hf_findings(config: RunConfig, shape: Shape | None, folder: Path) -> Iterator[Finding]:
+def _hf_findings(
+    config: RunConfig, shape: Shape | None, folder: Path, tensors: Shapes | None
+) -> Iterator[Finding]:
     changes = require_same_architecture(shape, folder, chosen_rope(config.model)) if shape else ""
-    dropped = match_safetensors(folder, _wanted(config, hf_tensors)).warning
+    wanted = _wanted(config, hf_tensors)
+    dropped = match_safetensors(folder, replace(wanted, shapes=tensors or wanted.shapes)).warning
     require_numbered_shards(Path(config.model.hf_assets_path))
     if changes:
         yield Finding(changes, "check [model] if that is not intended")
@@ -107,7 +114,8 @@ def _checkpoint_findings(config: RunConfig, shape: Shape | None, folder: Path) -
         require_step(str(folder), b"train_state.step" in keys)
     if b"optimizer.state." not in keys:
         kept.discard("optimizer")
-    if "optimizer" in kept and (b".momentum_buffer" in keys) != (config.optimizer.name == "Muon"):
+    is_ours = config.optimizer.name in ("Adam", "AdamW", "Muon")  # only the job knows the state of the user's
+    if "optimizer" in kept and is_ours and (b".momentum_buffer" in keys) != (config.optimizer.name == "Muon"):
         kept.remove("optimizer")
         yield Finding(
             f"{SETTING}: the checkpoint holds the state of another optimizer, so {config.optimizer.name} starts fresh",

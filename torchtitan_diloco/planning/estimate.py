@@ -256,7 +256,9 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
     sync = scenario.config.semi_sync
     if any(island.pace.step_s < LEAST_STEP_S for island in scenario.islands):
         yield "a step under 5 ms is unlikely, since small models cannot fill a GPU; use --calibrate or --step-s"
-    if known_shape(scenario.config) is None:
+    if scenario.config.model.hf_fields:
+        yield "the model is taken for a Llama of the same sizes, without attention windows"
+    elif known_shape(scenario.config) is None:
         yield "GPU memory counts only the sharded state, since this model's activations are not modelled"
     if features := sorted({name for island in scenario.islands for name in unverified(island.config)}):
         yield f"GPU memory may be underestimated with {' and '.join(features)}"

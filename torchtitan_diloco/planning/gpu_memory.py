@@ -9,7 +9,7 @@ import re
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.planning.model_size import known_shape, layer_parameters
+from torchtitan_diloco.planning.model_size import approximate_shape, layer_parameters
 from torchtitan_diloco.planning.resources import Bytes, inner_state, keeps_sent_fragments, shard_size
 from torchtitan_diloco.planning.traffic import fragment_count
 from torchtitan_diloco.sites.schema import Site
@@ -34,7 +34,7 @@ def capacity(site: Site) -> float | None:
 
 def unverified(config: RunConfig) -> list[str]:
     """Name the features in use for which the estimate is too low, or has not been compared with the memory tracker."""
-    degrees, shape = config.parallelism, known_shape(config)
+    degrees, shape = config.parallelism, approximate_shape(config)
     used = {
         "tensor parallelism": degrees.tensor_parallel_degree > 1,
         "pipeline parallelism": degrees.pipeline_parallel_degree > 1,
@@ -56,7 +56,7 @@ def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
 def tensor_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     """Return the tensors at the peak of a step. For a model of unknown shape, only the sharded state."""
     shard, weight = shard_size(config, parameters, world), DTYPE_BYTES[config.training.dtype]
-    shape, items = known_shape(config), {}
+    shape, items = approximate_shape(config), {}
     if not config.training.enable_cpu_offload:
         items = {"weights and optimizer": inner_state(config, shard), "gradients": weight * shard}
         if shape and config.checkpoint.enable:

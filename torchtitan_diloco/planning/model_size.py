@@ -3,6 +3,7 @@
 import re
 from functools import lru_cache
 
+from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape, configured_shape
@@ -10,8 +11,8 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 
 
 def parameter_count(config: RunConfig) -> int:
-    """Count exactly for Llama, Qwen and the user's own models. For others, estimate from the flavor's name, or return 0."""
-    if known_shape(config) or is_user_base(config.job.base):
+    """Count exactly for Llama, Qwen and the user's own models. Estimate others from sizes or a name, or return 0."""
+    if approximate_shape(config) or is_user_base(config.job.base):
         return parameters_and_flops(config)[0]
     model = config.model
     named = re.match(r"(\d+\.?\d*)b\b", model.flavor, re.IGNORECASE)
@@ -23,8 +24,8 @@ def parameter_count(config: RunConfig) -> int:
 
 
 def parameters_and_flops(config: RunConfig) -> tuple[int, int]:
-    """Return the exact parameter count and the training FLOPs per token. Unknown shapes are built on the meta device."""
-    shape = known_shape(config)
+    """Return the parameter count and the training FLOPs per token. Unknown shapes are built on the meta device."""
+    shape = approximate_shape(config)
     if shape is None:
         return _built(config)
     parameters = _embeddings(shape) + shape.n_layers * layer_parameters(shape, shape.experts) + shape.dim
@@ -37,6 +38,13 @@ def known_shape(config: RunConfig) -> Shape | None:
     """Return the shape if it describes the model completely."""
     flavor = None if is_user_base(config.job.base) else flavor_shape(config.model.name, config.model.flavor)
     return configured_shape(flavor, config.model) if flavor and flavor.name else None
+
+
+def approximate_shape(config: RunConfig) -> Shape | None:
+    """Like `known_shape`, but take a model of ``transformers`` for a Llama of its sizes, which is enough for estimates."""
+    return (
+        hf_fields.shape(hf_fields.fields_of(config.model)) if config.model.hf_fields else known_shape(config)
+    )
 
 
 def _embeddings(shape: Shape) -> int:

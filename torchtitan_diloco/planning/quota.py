@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.planning.estimate import Estimate
-from torchtitan_diloco.planning.model_size import known_shape
+from torchtitan_diloco.planning.model_size import approximate_shape
 from torchtitan_diloco.planning.resources import Bytes
 from torchtitan_diloco.planning.scenario import Scenario
 from torchtitan_diloco.sites.schema import Folder, Site
@@ -93,7 +93,7 @@ def _folder_of(path: str, written: Mapping[str, str], site: Site) -> Folder | No
 
 
 def _corpora(config: RunConfig, tokens: float) -> Bytes:
-    shape = known_shape(config)
+    shape = approximate_shape(config)
     width = 2 if shape and shape.vocab_size <= 1 << 16 else 4
     total = sum(source.weight for source in config.data.sources) or 1
     return {

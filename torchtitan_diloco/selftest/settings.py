@@ -12,7 +12,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
-from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
+from torchtitan_diloco.planning.model_size import approximate_shape, known_shape, tensor_shapes
 from torchtitan_diloco.selftest.trial import CONFIG
 
 SETTINGS = "settings.toml"
@@ -89,7 +89,7 @@ def _branches(run: RunConfig, per_pass: int) -> dict[str, Any]:
     values: dict[str, Any] = {"training.local_batch_size": local}
     if training.global_batch_size > per_pass:
         values["training.global_batch_size"] = 2 * MOST_RANKS * local
-    shape = known_shape(run)
+    shape = approximate_shape(run)
     if shape and shape.tie_embeddings:
         values[TIED] = True
     return values

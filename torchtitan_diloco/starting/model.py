@@ -6,13 +6,21 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING
-from torchtitan_diloco.checkpoint.initial_tensors import Wanted, match_safetensors, unquantized_release
+from torchtitan_diloco.checkpoint.initial_tensors import (
+    Shapes,
+    Wanted,
+    match_safetensors,
+    unquantized_release,
+)
 from torchtitan_diloco.checkpoint.weight_files import require_numbered_shards
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.parsing.expansion import as_written
+from torchtitan_diloco.config.schema.fields import put
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME, download
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.findings.expected_tensors import hf_tensors
+from torchtitan_diloco.findings.model import blank_model, saved_tensors
 from torchtitan_diloco.starting.draft import Draft
 
 LR_TIMES_WIDTH = 0.03
@@ -21,7 +29,7 @@ LR_TIMES_WIDTH = 0.03
 
 def use_pretrained(draft: Draft, given: str) -> str:
     """Set the shape, the weights and the learning rate, and return the model's folder. Raises UserError."""
-    shape = shape_settings(given)
+    shape = hf_config.shape_in(shape_settings(given))
     folder = os.path.expanduser(given)
     if not os.path.isdir(folder):  # only now, since the weights are large
         folder = download(given, [hf_config.FILE, *ASSETS, "model*.safetensors*"], "--model")
@@ -30,10 +38,10 @@ def use_pretrained(draft: Draft, given: str) -> str:
     draft.put("model.hf_config", as_written(folder), "the shape")
     draft.put("checkpoint.enable", True)
     draft.put("checkpoint.keep_latest_k", 2)
-    load_weights(draft, folder, shape["model.dim"])
-    draft.put("training.seq_len", min(draft.get("training.seq_len"), shape["model.max_seq_len"]))
+    load_weights(draft, folder, shape.dim)
+    draft.put("training.seq_len", min(draft.get("training.seq_len"), shape.max_seq_len))
     draft.remarks.append(
-        f"Model: {given} with all {shape['model.n_layers']} layers, at a learning rate of {draft.get('optimizer.lr'):g}."
+        f"Model: {given} with all {shape.n_layers} layers, at a learning rate of {draft.get('optimizer.lr'):g}."
     )
     return folder
 
@@ -51,7 +59,9 @@ def shape_settings(given: str) -> dict[str, Any]:
     try:
         if is_on_hub and "quantization_config" in hf_config.read(Path(folder, hf_config.FILE)):
             raise UserError(f"{given} is quantized; {unquantized_release(given)}")
-        return hf_config.model_settings(Path(folder))
+        settings = hf_config.model_settings(Path(folder))
+        _built_tensors(settings)  # refuses an architecture before its weights are downloaded
+        return settings
     except UserError as error:
         raise UserError(f"--model: {error}") from error
 
@@ -63,11 +73,22 @@ def require_weights(folder: str, given: str) -> None:
             f"--model: {given} has no safetensors weights; save it again with transformers' save_pretrained"
         )
     try:
-        shape = hf_config.read_shape(Path(folder))
-        match_safetensors(Path(folder), Wanted(shapes=hf_tensors(shape)))
+        settings = hf_config.model_settings(Path(folder))
+        tensors = _built_tensors(settings) or hf_tensors(hf_config.shape_in(settings))
+        match_safetensors(Path(folder), Wanted(shapes=tensors))
         require_numbered_shards(Path(folder))
     except UserError as error:
         raise UserError(f"--model: {str(error).removeprefix(f'{SETTING}: ')}") from error
+
+
+def _built_tensors(settings: dict[str, Any]) -> Shapes:
+    """Return the tensors of a model of ``transformers``, and none for a Llama or Qwen3. Raises UserError."""
+    if "model.hf_fields" not in settings:
+        return {}
+    config = RunConfig()
+    for key, value in settings.items():
+        put(config, key, value)
+    return saved_tensors(blank_model(config))
 
 
 def load_weights(draft: Draft, folder: str, width: int) -> None:

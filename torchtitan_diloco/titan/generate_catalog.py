@@ -110,7 +110,10 @@ def user_config(name: str, parallelism: ParallelismConfig | None = None, as_03: 
         frame = traceback.extract_tb(e.__traceback__)[-1]
         raise UserError(f'"{name}" failed at {frame.filename}:{frame.lineno}: {type(e).__name__}: {e}') from e
     if not isinstance(getattr(config.model_spec, "model", None), Decoder.Config):
-        raise UserError(f'"{name}" must set model_spec to a model derived from Decoder')
+        raise UserError(
+            f'"{name}" must set model_spec to a model derived from Decoder; for a model of transformers, return any '
+            "of TorchTitan's, and set model.hf_config in the file"
+        )
     if is_own(config.optimizer):
         return config
     if not (config.optimizer.param_groups or config.override.imports):

@@ -9,6 +9,7 @@ from typing import Any
 
 from torchtitan.models.common.moe import MoE
 
+from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
 from torchtitan_diloco.data.preparing.tokenizer import training_folder
 from torchtitan_diloco.errors import UserError
@@ -36,6 +37,8 @@ def architecture(spec: Any) -> dict[str, Any]:
         shape = asdict(shape_of(spec.model))
         found |= {key: value for key, value in shape.items() if value or value is False} | found
         found.pop("max_seq_len", None)
+    if hasattr(spec.model, "hf_fields"):
+        found = hf_fields.identity(spec.model.hf_fields) | found
     values: dict[str, dict[Any, None]] = defaultdict(dict)
     for config in _configs(spec.model):
         if isinstance(config, MoE.Config):

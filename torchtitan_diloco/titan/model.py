@@ -7,9 +7,10 @@ from typing import Any
 from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape
 from torchtitan_diloco.config.schema.run import ModelConfig, ParallelismConfig, RunConfig
 from torchtitan_diloco.config.schema.shape import configured_shape, custom_keys
-from torchtitan_diloco.config.schema.titan_names import text_models
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, text_models
 from torchtitan_diloco.config.validation.titan_version import removed_models
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan import hf
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import base_config
 from torchtitan_diloco.titan.model_registry import comm_backend, families, flavors, spec_builder
@@ -27,6 +28,8 @@ def run_model(config: RunConfig, converts: bool = True) -> Any:
     plain = replace(config, model=replace(config.model, converters=[]))
     if V04 and (problems := list(removed_models(config if converts else plain))):
         raise UserError("\n".join(problems))
+    if config.model.name == TRANSFORMERS:
+        return hf.model_spec(config.model)
     as_03 = config.model.flavor_version == "0.3"
     base = base_config(config.job.base, config.parallelism, as_03) if config.job.base else None
     if base is None or not is_model_of_base(config, base):

@@ -9,6 +9,7 @@ from torchtitan_diloco.errors import Finding, UserError
 INSTALL_03 = 'pip install "torchtitan==0.3.*"'
 INSTALL_04 = 'pip install "torchtitan==0.4.*" "torch==2.16.*"'
 INSTALL_05 = 'pip install "torchtitan==0.5.*" "torch==2.16.*"'
+INSTALL_TRANSFORMERS = 'pip install -c constraints.txt ".[transformers]"'
 CONSTRAINTS = Path(__file__).parents[1] / "assets" / "constraints.txt"
 
 MINIMUM_TORCH: dict[tuple[int, ...], tuple[int, ...]] = {(0, 3): (2, 14), (0, 4): (2, 15), (0, 5): (2, 16)}

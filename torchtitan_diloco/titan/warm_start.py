@@ -190,8 +190,13 @@ class WarmStart(CheckpointManager):
 
     def _is_of_other_optimizer(self, held: set[str]) -> bool:
         """Compare a checkpoint's keys with this run's optimizer. Collective, since a pipeline stage may have no Muon."""
-        has_muon = any(isinstance(optimizer, Muon) for optimizer in self.states[OPTIMIZER].optimizers)
-        return any(self._ranks.collect(has_muon)) != any(key.endswith(".momentum_buffer") for key in held)
+        optimizers = self.states[OPTIMIZER].optimizers
+        # The state of a user's optimizer may have any names. The load reports those that it lacks.
+        is_known = all(isinstance(each, Muon | torch.optim.Adam | torch.optim.AdamW) for each in optimizers)
+        known, muon = zip(
+            *self._ranks.collect((is_known, any(isinstance(each, Muon) for each in optimizers))), strict=True
+        )
+        return all(known) and any(muon) != any(key.endswith(".momentum_buffer") for key in held)
 
     def _match(self, folder: str, state_dict: Mapping[str, torch.Tensor]) -> InitialWeights:
         """Match the initial weights to the tensors of all pipeline stages. Raises UserError on all ranks."""

@@ -65,6 +65,7 @@ OURS = (
     "island.",
     "islands",
     "model.hf_config",
+    "model.hf_fields",
     "checkpoint.load",
     "checkpoint.allow_missing",
     "checkpoint.slow_save_s",

@@ -14,6 +14,9 @@ SHAPE_KEYS = (
 )  # fmt: skip
 """Keys of [model] that define a custom shape. ``n_layers`` and ``vocab_size`` apply to any model."""
 
+FLEX_HEAD_DIM = 16
+"""The smallest head that PyTorch 2.14 compiles FlexAttention for."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Shape:

@@ -54,7 +54,11 @@ class ModelConfig:
     """Number of layers; 0 = the flavor's. Use fewer to try a large model's run on a small machine. More than the flavor has
     need a custom shape, which is any key from `hf_config` to `tie_embeddings`. None of these keys is in TorchTitan 0.2.2."""
     hf_config: str = ""
-    """Hugging Face config.json of a Llama or Qwen3 model, or its folder. Supplies `name` and all sizes that are not set."""
+    """Hugging Face config.json of a dense causal language model, or its folder. For Llama and Qwen3, it supplies `name` and
+    all sizes that are not set. Any other model is built by `transformers` (docs/guides/models.md#other-architectures)."""
+    hf_fields: str = ""
+    """The content of that config.json for such another model, whose `name` is "transformers". `hf_config` sets it, and
+    `init --sites` writes it, so that a machine without the model's folder can read the file."""
     dim: int = 0
     """Hidden size; 0 = the flavor's."""
     n_heads: int = 0

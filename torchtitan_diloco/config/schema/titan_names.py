@@ -16,6 +16,9 @@ TEXT_MODELS = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
 NEW_TEXT_MODELS = ("deepseek_v4", "muse_spark")
 """Those that TorchTitan 0.4 adds."""
 
+TRANSFORMERS = "transformers"
+"""The model.name of a model that TorchTitan's backend for that package builds from a config.json."""
+
 CHAT = "chat"
 """The data set whose path is a file of conversations."""
 

@@ -87,6 +87,7 @@ LOCKSTEP: dict[str, str] = {
 _NOT_BY_ISLAND: dict[str, str] = {
     "job.base": _PARAMETERS,
     "model.hf_config": _PARAMETERS,
+    "model.hf_fields": _PARAMETERS,
     "model.flavor_version": _PARAMETERS,
     "job.edition": _OF_THE_RUN,
     "job.name": _OF_THE_RUN,

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.parsing.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -485,6 +486,7 @@ def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[tu
         *broken_merging(config),
         *broken_codec(config),
         *broken_muon(config),
+        *hf_fields.broken_settings(config),
         *broken_budget(config),
         *broken_decoupled(config),
         *broken_gossip(config),

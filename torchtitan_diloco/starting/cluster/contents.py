@@ -16,7 +16,7 @@ from torchtitan_diloco.config.schema.catalog import unknown_model
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME, VOCABULARY_FILES
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.planning.model_size import known_shape, parameter_count
+from torchtitan_diloco.planning.model_size import approximate_shape, parameter_count
 from torchtitan_diloco.sites.site_folder import PROGRAM, path_argument
 from torchtitan_diloco.starting import model, tokenizer
 from torchtitan_diloco.starting.cluster import site_paths
@@ -74,7 +74,7 @@ def choose_model(draft: Draft, recipe: Draft, inputs: Inputs) -> list[str]:
 
 def add_corpus(draft: Draft, config: RunConfig) -> None:
     """Set the source and the sequence length for the model of ``config``."""
-    shape = known_shape(config)
+    shape = approximate_shape(config)
     assert shape is not None
     seq_len = min(4096 if parameter_count(config) >= LARGE_FROM else 2048, shape.max_seq_len)
     stem = re.sub(r"[^\w-]", "_", draft.output.stem)

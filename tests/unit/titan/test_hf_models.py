@@ -1,0 +1,264 @@
+"""Architectures of transformers train as that package computes them, or are refused before the queue."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+
+from tests.helpers import held_out_run, hf_models, islands, tiny
+from tests.helpers.hf_models import FAMILIES, WINDOW, write_run
+from tests.helpers.team_project import exported, island_config, train_island
+from torchtitan_diloco import cli
+from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config.load import load_config, to_toml
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.export.model import BlankModel
+from torchtitan_diloco.planning.model_size import parameter_count
+from torchtitan_diloco.titan.tensors import model_tensors
+from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_TRANSFORMERS, V04
+
+pytestmark = pytest.mark.ci
+only_03 = pytest.mark.titan03
+RUN = Path("outputs/run")
+SCRATCH = ("--checkpoint.initial_load_path=none", "--checkpoint.initial_load_in_hf=false")
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def edit_config(**changes):
+    file = Path("model/config.json")
+    file.write_text(json.dumps(json.loads(file.read_text()) | changes))
+
+
+def refusal(capsys, *flags):
+    capsys.readouterr()
+    assert cli.dispatch(["validate", "run.toml", *flags]) == 2
+    return capsys.readouterr().err
+
+
+@only_03
+@pytest.mark.parametrize("family", FAMILIES)
+def test_the_first_loss_and_the_gradients_are_those_of_transformers(family):
+    reference = write_run(family)
+    seen = {}
+    with tiny.single_rank(), islands.signals_kept():
+        trainer = island_config("--training.steps=1").build()
+        step = trainer.forward_backward_step
+
+        def recording(**batch):
+            loss = step(**batch)
+            gradients = {name: p.grad.full_tensor().clone() for name, p in model_tensors(trainer.model_parts)}
+            seen.update(
+                batch, loss=float(loss.detach()), gradients=trainer.checkpointer.sd_adapter.to_hf(gradients)
+            )
+            return loss
+
+        trainer.forward_backward_step = recording
+        trainer.train()
+        trainer.close()
+    inputs, positions, labels = seen["input_dict"]["input"], seen["input_dict"]["positions"], seen["labels"]
+    assert (positions == 0).sum() > len(positions) and positions.max() > WINDOW
+    loss = hf_models.summed_loss(reference, inputs, positions, labels) / labels.numel()
+    loss.backward()
+    assert seen["loss"] == pytest.approx(loss.item(), abs=1e-5)
+    expected = {name: parameter.grad for name, parameter in reference.named_parameters()}
+    torch.testing.assert_close(seen["gradients"], expected, atol=1e-5, rtol=0)
+
+
+@only_03
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_run_from_scratch_resumes_and_transformers_loads_its_export(family, capsys):
+    write_run(
+        family,
+        'semi_sync = {sync_every = 2, fragments = 2, fragment_by = "layer"}\ntransport.kind = "memory"',
+    )
+    flags = (*SCRATCH, "--semi_sync.outer.adaptive=false")
+    train_island(*flags, "--training.steps=2")
+    assert len(train_island(*flags)["logged"]) == 2
+    original = json.loads(Path("model/config.json").read_text())
+    shutil.copytree("model", "moved")
+    Path("model/config.json").unlink()  # the checkpoint has all that an export needs
+    assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
+    assert cli.dispatch(["generate", str(RUN), "--prompt=And the", "--max-new-tokens=3"]) == 0
+    validated = held_out_run.validations(RUN)[4]
+    assert held_out_run.evaluate(RUN)["loss"] == pytest.approx(validated, abs=1e-5)
+    shutil.copy("moved/config.json", "model")
+    assert hf_models.held_out_loss("export") == pytest.approx(validated, abs=1e-5)
+    assert exported("export").keys() == exported("moved").keys()
+    written = json.loads(Path("export/config.json").read_text())
+    assert {name for name in original if written[name] != original[name]} <= {"bos_token_id", "eos_token_id"}
+
+
+@only_03
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ("--activation_checkpoint.mode=full",),
+        ("--activation_checkpoint.mode=none",),
+        ("--compile.enable=true", "--compile.backend=aot_eager", '--compile.components=["model"]'),
+    ],
+)
+def test_recomputation_and_compilation_change_no_loss(flags):
+    write_run("gemma3_text")
+    losses = [[loss for loss, _ in train_island(*each)["logged"]] for each in (("--job.name=plain",), flags)]
+    assert losses[1] == pytest.approx(losses[0], abs=1e-4)
+
+
+@only_03
+def test_first_layers_frozen_modules_groups_and_muon_use_the_usual_names():
+    reference = write_run(
+        "gemma3_text",
+        'semi_sync.method = "none"\n[[optimizer.param_groups]]\npattern = "tok_embeddings|norm"\nweight_decay = 0',
+    )
+    train_island("--model.n_layers=1", '--model.freeze=["layers.0.mlp"]', "--optimizer.name=Muon")
+    assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
+    trained = transformers.AutoModelForCausalLM.from_pretrained("export")
+    assert trained.config.layer_types == ["sliding_attention"]
+    moved = {
+        name for name, value in trained.named_parameters() if not value.equal(reference.get_parameter(name))
+    }
+    assert moved == {name for name, _ in trained.named_parameters() if ".mlp." not in name}
+
+
+@only_03
+def test_a_checkpoint_refuses_another_window():
+    write_run("mistral")
+    train_island()
+    edit_config(sliding_window=16)
+    with pytest.raises(UserError, match=r"model\.sliding_window was 8"):
+        train_island("--training.steps=8")
+
+
+@only_03
+@pytest.mark.parametrize("family", ["phi3", "starcoder2", "olmo3"])
+def test_another_family_is_accepted_if_its_logits_agree(family):
+    write_run(family)
+    assert cli.dispatch(["validate", "run.toml"]) == 0
+    train_island()
+    assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
+    assert hf_models.held_out_loss("export") == pytest.approx(held_out_run.validations(RUN)[4], abs=1e-5)
+
+
+@only_03
+@pytest.mark.parametrize(
+    "family, fields, reason",
+    [
+        ("gemma2", {"head_dim": 16}, ""),
+        ("granite", {"logits_scaling": 8.0}, "its logits differ"),
+        ("gpt_neox", {}, "TorchTitan's backend fails on it"),
+    ],
+)
+def test_a_family_that_the_backend_computes_differently_is_refused(family, fields, reason, capsys):
+    write_run(family, **fields)
+    assert f'"{family}" cannot be trained here, because {reason}' in refusal(capsys)
+    assert cli.dispatch(["init", "--text=text.txt", "--model=model", "-o", "new.toml"]) == 2
+
+
+@only_03
+@pytest.mark.parametrize("family", FAMILIES)
+def test_the_full_size_config_is_accepted_and_counted(family):
+    transformers.AutoConfig.for_model(family).save_pretrained("model")
+    Path("run.toml").write_text('model.hf_config = "model"')
+    config = load_config("run.toml").config
+    assert parameter_count(config) == pytest.approx(
+        sum(spec.numel for spec in BlankModel(config).specs), rel=1e-3
+    )
+
+
+@pytest.mark.parametrize(
+    "changes, message",
+    [
+        ({"auto_map": {"AutoConfig": "code.Config"}}, "auto_map names code in the model's folder"),
+        ({"text_config": {"hidden_size": 8}}, "multimodal"),
+        ({"num_local_experts": 4}, "mixture of experts"),
+        ({"hidden_size": "32"}, "no positive integer hidden_size"),
+        pytest.param(
+            {"model_type": "unheard_of"}, "has no causal language model of that type", marks=only_03
+        ),
+        pytest.param({"attention_bias": True, "model_type": "smollm3"}, "_proj.bias", marks=only_03),
+    ],
+)
+def test_an_unusable_config_is_refused_and_no_code_of_its_folder_runs(changes, message, capsys):
+    write_run("mistral")
+    Path("model/code.py").write_text("open('ran', 'w')")
+    edit_config(**changes)
+    assert message in refusal(capsys) and not Path("ran").exists()
+
+
+def test_a_config_cannot_name_a_kernel_to_download():
+    document = hf_models.SIZES | {
+        "model_type": "mistral",
+        "_attn_implementation": "a/b",
+        "attn_implementation": "a/b",
+    }
+    assert "a/b" not in hf_fields.settings(document)["model.hf_fields"]
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [
+        "parallelism.tensor_parallel_degree=2",
+        "parallelism.pipeline_parallel_degree=2",
+        "model.dim=64",
+        "model.flavor=8B",
+    ],
+)
+def test_a_setting_that_such_a_model_lacks_is_refused_by_name(flag, capsys):
+    write_run("olmo2")
+    assert f'{flag.partition("=")[0]}: is not supported for "olmo2"' in refusal(capsys, f"--{flag}")
+
+
+def test_a_missing_package_gets_its_install_command(monkeypatch, capsys):
+    write_run("olmo2")
+    monkeypatch.setattr("torchtitan_diloco.titan.hf.find_spec", lambda name: None)
+    assert (INSTALL_03 if V04 else INSTALL_TRANSFORMERS) in refusal(capsys)
+
+
+def test_a_saved_configuration_does_not_need_the_models_folder():
+    write_run("smollm3")
+    config = load_config("run.toml").config
+    shutil.rmtree("model")
+    Path("run.toml").write_text(to_toml(config))
+    assert load_config("run.toml").config == config
+
+
+@only_03
+@pytest.mark.parametrize(
+    "where", [("--text=text.txt",), ("--sites", "snellius", "leonardo", "--wan=1Gbit,25ms")]
+)
+def test_init_writes_a_file_that_validates_and_can_be_planned(where, capsys):
+    write_run("qwen2")
+    assert cli.dispatch(["init", *where, "--model=./model", "-o", "new.toml"]) == 0
+    assert load_config("new.toml").config.model.flavor == "qwen2"
+    assert cli.dispatch(["validate", "new.toml"]) == 0
+    assert cli.dispatch(["plan", "new.toml", "--wan=1Gbit,25ms"]) == 0
+
+
+@only_03
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.filterwarnings("ignore")  # of the compiler
+@pytest.mark.parametrize("family", ["gemma3_text", "mistral"])
+def test_flex_attention_which_accelerators_use_has_the_same_logits(family, monkeypatch):
+    from torchtitan_diloco.titan.hf import backend
+
+    reference = write_run(family).eval()
+    config = backend.TransformersModel.Config(hf_fields=reference.config.to_dict())
+    monkeypatch.setattr(backend, "accelerator_present", lambda: True)
+    config.update_from_config(config=None)
+    assert config.attention == "flex_attention"
+    model = config.build().eval()
+    model.load_state_dict(backend.Adapter(config, None).from_hf(reference.state_dict()))
+    documents = [torch.randint(2048, (1, length)) for length in (40, 24)]
+    positions = torch.cat([torch.arange(40), torch.arange(24)])[None]
+    with torch.no_grad():
+        expected = torch.cat([reference(document).logits for document in documents], 1)
+        torch.testing.assert_close(
+            model(torch.cat(documents, 1), positions=positions), expected, atol=1e-4, rtol=0
+        )

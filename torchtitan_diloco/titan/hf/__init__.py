@@ -1,0 +1,26 @@
+"""Train a causal language model of ``transformers``, through TorchTitan's backend for that package."""
+
+from importlib.util import find_spec
+from typing import Any
+
+from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config.schema.run import ModelConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.version import INSTALL_TRANSFORMERS
+
+
+def model_spec(model: ModelConfig) -> Any:
+    """Return the ``ModelSpec`` for ``model.hf_fields``.
+
+    Raises:
+        UserError: A package is missing, or the backend would compute something else than ``transformers``.
+    """
+    if find_spec("transformers") is None:
+        raise UserError(
+            f'model.hf_config: "{model.flavor}" needs transformers; run `{INSTALL_TRANSFORMERS}` in the checkout'
+        )
+    from torchtitan_diloco.titan.hf import backend, comparison
+
+    fields = hf_fields.fields_of(model)
+    comparison.require_same_logits(fields)
+    return backend.model_spec(fields)

@@ -1,0 +1,180 @@
+"""TorchTitan's model for ``transformers``, changed so that it trains the model that ``transformers`` would load.
+
+As it comes, that backend hands every layer the same mask, unties tied embeddings, drops biases, leaves some buffers
+uninitialized, patches the classes of ``transformers`` for the whole process, and runs code from the model's folder.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any, Self
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor, distribute_tensor
+from torchtitan.config import TORCH_DTYPE_MAP
+from torchtitan.distributed.compile import apply_compile
+from torchtitan.experiments.transformers_modeling_backend.model import HFTransformerModel, SliceableModuleDict
+from torchtitan.experiments.transformers_modeling_backend.parallelize import apply_fsdp
+from torchtitan.models.utils import get_dense_model_nparams_and_flops
+from torchtitan.protocols.model import BaseModel
+from torchtitan.protocols.model_spec import ModelSpec
+from torchtitan.protocols.state_dict_adapter import StateDictAdapter
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config.schema.shape import FLEX_HEAD_DIM
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
+from torchtitan_diloco.titan.cpu import accelerator_present
+
+
+def causal_lm(fields: dict[str, Any], attention: str) -> Any:
+    """Build the installed ``transformers``' own class for a config.json. No file is read, and no other code is run."""
+    config = AutoConfig.for_model(**deepcopy(fields) | {"use_cache": False})
+    return AutoModelForCausalLM.from_config(
+        config, attn_implementation=attention, dtype=torch.get_default_dtype(), trust_remote_code=False
+    )
+
+
+class TransformersModel(HFTransformerModel):
+    """Its modules have the names of TorchTitan's decoders: ``tok_embeddings``, ``layers``, ``norm`` and ``lm_head``."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseModel.Config):
+        hf_fields: dict[str, Any]
+        """The content of the model's config.json."""
+        attention: str = "sdpa"
+        """The attention implementation of ``transformers``."""
+
+        @property
+        def vocab_size(self) -> int:
+            return hf_fields.shape(self.hf_fields).vocab_size
+
+        def update_from_config(self, *, config: Any, **_: Any) -> None:
+            """Choose FlexAttention on an accelerator, since SDPA would need a dense mask for each sequence."""
+            can_use_flex = hf_fields.shape(self.hf_fields).head_dim >= FLEX_HEAD_DIM
+            if accelerator_present() and can_use_flex and not self.hf_fields.get("attention_dropout"):
+                with torch.device("meta"):
+                    if causal_lm(self.hf_fields, "eager")._supports_flex_attn:
+                        self.attention = "flex_attention"
+
+        def get_nparams_and_flops(self, model: Any, seq_len: int) -> tuple[int, int]:
+            shape = hf_fields.shape(self.hf_fields)
+            return get_dense_model_nparams_and_flops(
+                model, shape.n_layers, shape.n_heads, 2 * shape.head_dim, seq_len, model.enable_weight_tying
+            )
+
+    def __init__(self, config: Config) -> None:
+        BaseModel.__init__(self)  # the backend's own constructor applies the patches
+        # Only its parts are registered, so that each tensor has one name.
+        vars(self)["model"] = causal_lm(config.hf_fields, config.attention)
+        self.layers = SliceableModuleDict({str(i): layer for i, layer in enumerate(self.model.model.layers)})
+        self._modules.update(self.named_children())
+        self.enable_weight_tying = self.lm_head.weight is self.tok_embeddings.weight
+
+    def train(self, mode: bool = True) -> Self:
+        self.model.train(mode)
+        self.training = mode
+        return self
+
+    def get_attention_masks(self, positions: torch.Tensor) -> None:
+        """Leave the masks to ``transformers``, which finds documents by their positions, and knows each layer's window."""
+
+    @torch.no_grad()
+    def init_states(self, *, buffer_device: torch.device | None = None) -> None:
+        """Initialize the parameters and buffers as ``transformers`` does, whatever the sharding."""
+
+        def initialize(module: nn.Module) -> None:
+            with _unsharded(module):
+                self.model._init_weights(module)
+            for name, buffer in module.named_buffers(recurse=False) if buffer_device else ():
+                setattr(module, name, buffer.to(buffer_device))
+
+        if self.enable_weight_tying:
+            self.lm_head.weight = self.tok_embeddings.weight  # ``to_empty`` has separated them
+        self.model.apply(initialize)
+
+
+@contextmanager
+def _unsharded(module: nn.Module) -> Iterator[None]:
+    """Replace a module's own sharded parameters by whole ones, and afterwards keep this rank's shards of those.
+
+    All ranks have the same seed, so they draw the same whole tensors.
+    """
+    shards = {name: each for name, each in module._parameters.items() if isinstance(each, DTensor)}
+    for name, shard in shards.items():
+        module._parameters[name] = nn.Parameter(
+            torch.zeros(shard.shape, dtype=shard.dtype, device=shard.device)
+        )
+    yield
+    for name, shard in shards.items():
+        whole = getattr(module, name).detach()
+        own = distribute_tensor(whole, shard.device_mesh, shard.placements, src_data_rank=None)
+        shard.to_local().copy_(own.to_local())
+        module._parameters[name] = shard  # type: ignore[assignment]
+
+
+class Adapter(StateDictAdapter):
+    """Converts between TorchTitan's names and those of ``transformers``, which saves tied embeddings once."""
+
+    def __init__(self, model_config: Any, hf_assets_path: str | None) -> None:
+        super().__init__(model_config, hf_assets_path)
+        with torch.device("meta"):
+            model = model_config.build()
+        self._is_tied = model.enable_weight_tying
+        paths = {module: path for path, module in model.model.named_modules()}
+        self._paths = {name: paths[module] for name, module in model.named_children()}
+
+    def to_hf(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        return {
+            _renamed(name, self._paths): tensor
+            for name, tensor in state_dict.items()
+            if not (self._is_tied and name == "lm_head.weight")
+        }
+
+    def from_hf(self, hf_state_dict: dict[str, Any]) -> dict[str, Any]:
+        names = {path: name for name, path in self._paths.items()}
+        state_dict = {_renamed(name, names): tensor for name, tensor in hf_state_dict.items()}
+        if self._is_tied and "tok_embeddings.weight" in state_dict:
+            state_dict["lm_head.weight"] = state_dict["tok_embeddings.weight"]
+        return state_dict
+
+
+def _renamed(name: str, modules: dict[str, str]) -> str:
+    return re.sub(rf"^({'|'.join(map(re.escape, modules))})(?=\.)", lambda found: modules[found[1]], name)
+
+
+def parallelize(
+    model: TransformersModel, *, parallel_dims: Any, training: Any, parallelism: Any, **options: Any
+) -> TransformersModel:
+    """Apply activation checkpointing, compilation and the backend's FSDP. Its own function would untie the embeddings."""
+    if options["ac_config"] is not None:
+        options["ac_config"].build(dump_folder=options["dump_folder"]).apply(model)
+    compile_config = options["compile_config"]
+    if compile_config.enable and "model" in compile_config.components:
+        apply_compile(model, compile_config=compile_config, parallel_dims=parallel_dims)
+    apply_fsdp(
+        model,
+        parallel_dims.get_mesh(["dp_replicate", "fsdp"] if parallel_dims.dp_replicate_enabled else ["fsdp"]),
+        param_dtype=TORCH_DTYPE_MAP[training.mixed_precision_param],
+        reduce_dtype=TORCH_DTYPE_MAP[training.mixed_precision_reduce],
+        pp_enabled=False,
+        cpu_offload=training.enable_cpu_offload,
+        reshard_after_forward_policy=parallelism.fsdp_reshard_after_forward,
+        enable_symm_mem=parallelism.enable_fsdp_symm_mem,
+    )
+    return model
+
+
+def model_spec(fields: dict[str, Any]) -> ModelSpec:
+    return ModelSpec(
+        name=TRANSFORMERS,
+        flavor=fields["model_type"],
+        model=TransformersModel.Config(hf_fields=fields),
+        parallelize_fn=parallelize,
+        pipelining_fn=None,
+        post_optimizer_build_fn=None,
+        state_dict_adapter=Adapter,
+    )
