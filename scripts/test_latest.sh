@@ -46,12 +46,12 @@ run_spanning() { "$1/bin/python" -m pytest --tiers "$2" -n 2 tests/integration/t
 in_ci=(
     tests/integration/test_smoke_{hub,gloo}.py
     tests/unit/{test_titan_entry,observe/test_structured_logs}.py
-    tests/unit/titan/{v04,test_{bases,chat,frozen,loss}.py}
+    tests/unit/titan/{v04,test_{bases,chat,frozen,loss,shipped_functions}.py}
     tests/unit/compat/test_released_{runs,formats,formats_0_3,formats_0_4,formats_0_5}.py
 )
 in_full=(
-    tests/integration/test_{sync_ranks,gossip_runs,torchtitan_entry,wheel,z_loss}.py
-    tests/unit/titan/test_{other_models,muon,warm_start,titan_02,chat_encoding,model_record}.py
+    tests/integration/test_{sync_ranks,gossip_runs,torchtitan_entry,wheel,z_loss,hf_islands}.py
+    tests/unit/titan/test_{other_models,muon,warm_start,titan_02,chat_encoding,model_record,hf_models}.py
     tests/unit/checkpoint/test_initial_weights.py
     tests/unit/export/test_{export,round_trip}.py
 )

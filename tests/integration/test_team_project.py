@@ -74,6 +74,7 @@ def start(request, project, monkeypatch):
             stack.callback(hub.kill)
             hub.start()
             link = ["--transport.kind=hub", f"--transport.urls={hub.url}", "--semi_sync.method=decoupled"]
+            link.append("--lighthouse.patience_s=20")  # after which island 0 starts alone
         else:
             lighthouse = stack.enter_context(LighthouseProcess(project, **PATIENT))
             link = [f"--lighthouse.address={lighthouse.address}", "--island.advertise=127.0.0.1"]

@@ -32,11 +32,11 @@ _REFUSED = {
 }
 _DROPPED = re.compile("attn_implementation|experts_implementation|^_name_or_path$|^_commit_hash$")
 """An implementation may name code to download. The other two fields say where the model was saved."""
-_REQUIRED = {"parallelism.spmd_backend": "partial_dtensor", "training.disable_cuda_graphs": True}
-"""Its modules declare no sharding, and it builds its masks on the host in each forward pass."""
 _UNSUPPORTED = (
     "model.converters",
     "model.expert_bias",
+    "training.disable_cuda_graphs",
+    "parallelism.spmd_backend",
     "parallelism.expert_parallel_comm_backend",
     *(f"parallelism.{name}_parallel_degree" for name in ("tensor", "pipeline", "context", "expert")),
 )
@@ -56,7 +56,7 @@ def settings(document: dict[str, Any]) -> dict[str, Any]:
         "model.name": TRANSFORMERS,
         "model.flavor": fields["model_type"],
         "model.hf_fields": json.dumps(fields, sort_keys=True),
-        **_REQUIRED,
+        "training.disable_cuda_graphs": True,  # the masks are built on the host in each forward pass
     }
 
 
@@ -121,11 +121,7 @@ def broken_settings(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
         )
         return
     refused = f'is not supported for "{fields["model_type"]}", a model of transformers'
-    values = (
-        {key: get(RunConfig(), key) for key in _UNSUPPORTED}
-        | _REQUIRED
-        | {"model.flavor": fields["model_type"]}
-    )
+    values = {key: get(RunConfig(), key) for key in _UNSUPPORTED} | {"model.flavor": fields["model_type"]}
     for key, value in values.items():
         if get(config, key) != value:
             yield (key, "model.name"), f"{refused}; set it to {json.dumps(value)}"

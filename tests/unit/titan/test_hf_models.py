@@ -14,14 +14,14 @@ from tests.helpers.team_project import exported, island_config, train_island
 from torchtitan_diloco import cli
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.load import load_config, to_toml
+from torchtitan_diloco.config.validation import titan_version
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.model import BlankModel
 from torchtitan_diloco.planning.model_size import parameter_count
 from torchtitan_diloco.titan.tensors import model_tensors
-from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_TRANSFORMERS, V04
+from torchtitan_diloco.titan.version import INSTALL_TRANSFORMERS, V04, V05
 
-pytestmark = pytest.mark.ci
-only_03 = pytest.mark.titan03
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")]
 RUN = Path("outputs/run")
 SCRATCH = ("--checkpoint.initial_load_path=none", "--checkpoint.initial_load_in_hf=false")
 
@@ -42,7 +42,6 @@ def refusal(capsys, *flags):
     return capsys.readouterr().err
 
 
-@only_03
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_first_loss_and_the_gradients_are_those_of_transformers(family):
     reference = write_run(family)
@@ -62,7 +61,14 @@ def test_the_first_loss_and_the_gradients_are_those_of_transformers(family):
         trainer.forward_backward_step = recording
         trainer.train()
         trainer.close()
-    inputs, positions, labels = seen["input_dict"]["input"], seen["input_dict"]["positions"], seen["labels"]
+    if V05:
+        ((microbatch,),) = seen["microbatch_groups"]
+        batch = {
+            name: microbatch.as_input_dict()[name].view(2, -1) for name in ("input", "positions", "labels")
+        }
+    else:
+        batch = seen["input_dict"] | {"labels": seen["labels"]}
+    inputs, positions, labels = batch["input"], batch["positions"], batch["labels"]
     assert (positions == 0).sum() > len(positions) and positions.max() > WINDOW
     loss = hf_models.summed_loss(reference, inputs, positions, labels) / labels.numel()
     loss.backward()
@@ -71,7 +77,6 @@ def test_the_first_loss_and_the_gradients_are_those_of_transformers(family):
     torch.testing.assert_close(seen["gradients"], expected, atol=1e-5, rtol=0)
 
 
-@only_03
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_run_from_scratch_resumes_and_transformers_loads_its_export(family, capsys):
     write_run(
@@ -95,13 +100,12 @@ def test_a_run_from_scratch_resumes_and_transformers_loads_its_export(family, ca
     assert {name for name in original if written[name] != original[name]} <= {"bos_token_id", "eos_token_id"}
 
 
-@only_03
 @pytest.mark.parametrize(
     "flags",
     [
         ("--activation_checkpoint.mode=full",),
         ("--activation_checkpoint.mode=none",),
-        ("--compile.enable=true", "--compile.backend=aot_eager", '--compile.components=["model"]'),
+        pytest.param(("--compile.enable=true", "--compile.backend=aot_eager"), marks=pytest.mark.titan03),
     ],
 )
 def test_recomputation_and_compilation_change_no_loss(flags):
@@ -110,7 +114,6 @@ def test_recomputation_and_compilation_change_no_loss(flags):
     assert losses[1] == pytest.approx(losses[0], abs=1e-4)
 
 
-@only_03
 def test_first_layers_frozen_modules_groups_and_muon_use_the_usual_names():
     reference = write_run(
         "gemma3_text",
@@ -126,7 +129,6 @@ def test_first_layers_frozen_modules_groups_and_muon_use_the_usual_names():
     assert moved == {name for name, _ in trained.named_parameters() if ".mlp." not in name}
 
 
-@only_03
 def test_a_checkpoint_refuses_another_window():
     write_run("mistral")
     train_island()
@@ -135,7 +137,6 @@ def test_a_checkpoint_refuses_another_window():
         train_island("--training.steps=8")
 
 
-@only_03
 @pytest.mark.parametrize("family", ["phi3", "starcoder2", "olmo3"])
 def test_another_family_is_accepted_if_its_logits_agree(family):
     write_run(family)
@@ -145,7 +146,6 @@ def test_another_family_is_accepted_if_its_logits_agree(family):
     assert hf_models.held_out_loss("export") == pytest.approx(held_out_run.validations(RUN)[4], abs=1e-5)
 
 
-@only_03
 @pytest.mark.parametrize(
     "family, fields, reason",
     [
@@ -160,7 +160,6 @@ def test_a_family_that_the_backend_computes_differently_is_refused(family, field
     assert cli.dispatch(["init", "--text=text.txt", "--model=model", "-o", "new.toml"]) == 2
 
 
-@only_03
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_full_size_config_is_accepted_and_counted(family):
     transformers.AutoConfig.for_model(family).save_pretrained("model")
@@ -178,10 +177,8 @@ def test_the_full_size_config_is_accepted_and_counted(family):
         ({"text_config": {"hidden_size": 8}}, "multimodal"),
         ({"num_local_experts": 4}, "mixture of experts"),
         ({"hidden_size": "32"}, "no positive integer hidden_size"),
-        pytest.param(
-            {"model_type": "unheard_of"}, "has no causal language model of that type", marks=only_03
-        ),
-        pytest.param({"attention_bias": True, "model_type": "smollm3"}, "_proj.bias", marks=only_03),
+        ({"model_type": "unheard_of"}, "has no causal language model of that type"),
+        ({"attention_bias": True, "model_type": "smollm3"}, "_proj.bias"),
     ],
 )
 def test_an_unusable_config_is_refused_and_no_code_of_its_folder_runs(changes, message, capsys):
@@ -217,7 +214,14 @@ def test_a_setting_that_such_a_model_lacks_is_refused_by_name(flag, capsys):
 def test_a_missing_package_gets_its_install_command(monkeypatch, capsys):
     write_run("olmo2")
     monkeypatch.setattr("torchtitan_diloco.titan.hf.find_spec", lambda name: None)
-    assert (INSTALL_03 if V04 else INSTALL_TRANSFORMERS) in refusal(capsys)
+    assert INSTALL_TRANSFORMERS in refusal(capsys)
+
+
+def test_torchtitan_0_4_is_refused_with_the_versions_that_work(monkeypatch):
+    write_run("olmo2")
+    monkeypatch.setattr(titan_version, "V05", False)
+    (message,) = titan_version.removed_models(load_config("run.toml").config)
+    assert "torchtitan==0.5" in message and "torchtitan==0.3" in message
 
 
 def test_a_saved_configuration_does_not_need_the_models_folder():
@@ -228,7 +232,6 @@ def test_a_saved_configuration_does_not_need_the_models_folder():
     assert load_config("run.toml").config == config
 
 
-@only_03
 @pytest.mark.parametrize(
     "where", [("--text=text.txt",), ("--sites", "snellius", "leonardo", "--wan=1Gbit,25ms")]
 )
@@ -240,7 +243,7 @@ def test_init_writes_a_file_that_validates_and_can_be_planned(where, capsys):
     assert cli.dispatch(["plan", "new.toml", "--wan=1Gbit,25ms"]) == 0
 
 
-@only_03
+@pytest.mark.titan03
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore")  # of the compiler
@@ -249,9 +252,8 @@ def test_flex_attention_which_accelerators_use_has_the_same_logits(family, monke
     from torchtitan_diloco.titan.hf import backend
 
     reference = write_run(family).eval()
-    config = backend.TransformersModel.Config(hf_fields=reference.config.to_dict())
     monkeypatch.setattr(backend, "accelerator_present", lambda: True)
-    config.update_from_config(config=None)
+    config = backend.model_spec(reference.config.to_dict()).model
     assert config.attention == "flex_attention"
     model = config.build().eval()
     model.load_state_dict(backend.Adapter(config, None).from_hf(reference.state_dict()))

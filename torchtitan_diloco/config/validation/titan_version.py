@@ -9,7 +9,7 @@ from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.version import V04, V05, needs_03, require_supported_pair
+from torchtitan_diloco.titan.version import INSTALL_05, V04, V05, needs_03, require_supported_pair
 
 _REMOVED_VALUES = {
     "activation_checkpoint.mode": ("memory_budget",),
@@ -44,8 +44,8 @@ def removed_models(config: RunConfig) -> Iterator[str]:
         yield needs_03(f'job.base = "{base}"', "choose another")
     elif model.flavor.startswith("debugmodel_non_fused_qkv"):
         yield needs_03(f'model.flavor = "{model.flavor}"', "choose another")
-    if model.name == TRANSFORMERS:
-        yield needs_03(f'model.hf_config with "{model.flavor}"', "choose a Llama or Qwen3 model")
+    if model.name == TRANSFORMERS and not V05:
+        yield needs_03(f'model.hf_config with "{model.flavor}"', f"run `{INSTALL_05}`")
     for converter in model.converters:
         if converter.endswith("float8"):
             yield needs_03(f'model.converters = ["{converter}"]', "remove it")
@@ -53,8 +53,8 @@ def removed_models(config: RunConfig) -> Iterator[str]:
 
 def removed_settings(config: RunConfig) -> Iterator[str]:
     """Yield a message for each other setting that 0.4 cannot honour."""
-    if config.model.name == TRANSFORMERS:  # `removed_models` refuses it, and it sets a removed value itself
-        return
+    if config.model.name == TRANSFORMERS and config.compile.enable:
+        yield needs_03("compile.enable with a model of transformers", "set it to false")
     default, p = RunConfig(), config.parallelism
     loaders = {
         "training.dataloader.": not config.data.sources,

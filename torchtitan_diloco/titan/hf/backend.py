@@ -5,29 +5,32 @@ uninitialized, patches the classes of ``transformers`` for the whole process, an
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import nn
 from torch.distributed.tensor import DTensor, distribute_tensor
-from torchtitan.config import TORCH_DTYPE_MAP
-from torchtitan.distributed.compile import apply_compile
 from torchtitan.experiments.transformers_modeling_backend.model import HFTransformerModel, SliceableModuleDict
-from torchtitan.experiments.transformers_modeling_backend.parallelize import apply_fsdp
-from torchtitan.models.utils import get_dense_model_nparams_and_flops
-from torchtitan.protocols.model import BaseModel
-from torchtitan.protocols.model_spec import ModelSpec
-from torchtitan.protocols.state_dict_adapter import StateDictAdapter
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.schema.shape import FLEX_HEAD_DIM
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
+from torchtitan_diloco.titan.api import ModelSpec
 from torchtitan_diloco.titan.cpu import accelerator_present
+from torchtitan_diloco.titan.hf.parallel import parallelize_03, parallelize_05
+from torchtitan_diloco.titan.version import V05
+
+if TYPE_CHECKING or not V05:
+    from torchtitan.protocols.model import BaseModel
+    from torchtitan.protocols.state_dict_adapter import StateDictAdapter
+else:
+    from torchtitan.models.base.model import BaseModel
+    from torchtitan.models.base.state_dict_adapter import StateDictAdapter
 
 
 def causal_lm(fields: dict[str, Any], attention: str) -> Any:
@@ -36,6 +39,36 @@ def causal_lm(fields: dict[str, Any], attention: str) -> Any:
     return AutoModelForCausalLM.from_config(
         config, attn_implementation=attention, dtype=torch.get_default_dtype(), trust_remote_code=False
     )
+
+
+class Adapter(StateDictAdapter):
+    """Converts between TorchTitan's names and those of ``transformers``, which saves tied embeddings once."""
+
+    def __init__(self, model_config: Any, hf_assets_path: str | None) -> None:
+        super().__init__(model_config, hf_assets_path)
+        with torch.device("meta"):
+            model = model_config.build()
+        self._is_tied = model.enable_weight_tying
+        paths = {module: path for path, module in model.model.named_modules()}
+        self._paths = {name: paths[module] for name, module in model.named_children()}
+
+    def to_hf(self, state_dict: dict[str, Any], **_: Any) -> dict[str, Any]:
+        return {
+            _renamed(name, self._paths): tensor
+            for name, tensor in state_dict.items()
+            if not (self._is_tied and name == "lm_head.weight")
+        }
+
+    def from_hf(self, hf_state_dict: dict[str, Any], **_: Any) -> dict[str, Any]:
+        names = {path: name for name, path in self._paths.items()}
+        state_dict = {_renamed(name, names): tensor for name, tensor in hf_state_dict.items()}
+        if self._is_tied and "tok_embeddings.weight" in state_dict:
+            state_dict["lm_head.weight"] = state_dict["tok_embeddings.weight"]
+        return state_dict
+
+
+def _renamed(name: str, modules: dict[str, str]) -> str:
+    return re.sub(rf"^({'|'.join(map(re.escape, modules))})(?=\.)", lambda found: modules[found[1]], name)
 
 
 class TransformersModel(HFTransformerModel):
@@ -52,19 +85,28 @@ class TransformersModel(HFTransformerModel):
         def vocab_size(self) -> int:
             return hf_fields.shape(self.hf_fields).vocab_size
 
-        def update_from_config(self, *, config: Any, **_: Any) -> None:
-            """Choose FlexAttention on an accelerator, since SDPA would need a dense mask for each sequence."""
-            can_use_flex = hf_fields.shape(self.hf_fields).head_dim >= FLEX_HEAD_DIM
-            if accelerator_present() and can_use_flex and not self.hf_fields.get("attention_dropout"):
-                with torch.device("meta"):
-                    if causal_lm(self.hf_fields, "eager")._supports_flex_attn:
-                        self.attention = "flex_attention"
+        def update_from_config(self, **_: Any) -> None:
+            """Nothing depends on the trainer's config."""
 
         def get_nparams_and_flops(self, model: Any, seq_len: int) -> tuple[int, int]:
+            """Count the FLOPs of a token as TorchTitan does for a dense model, without the attention windows."""
             shape = hf_fields.shape(self.hf_fields)
-            return get_dense_model_nparams_and_flops(
-                model, shape.n_layers, shape.n_heads, 2 * shape.head_dim, seq_len, model.enable_weight_tying
-            )
+            parameters = sum(each.numel() for each in model.parameters())
+            lookups = 0 if model.enable_weight_tying else model.tok_embeddings.weight.numel()
+            attention = shape.n_layers * shape.n_heads * shape.head_dim * seq_len
+            return parameters, 6 * (parameters - lookups) + 12 * attention
+
+        def get_parameter_counts(self, model: Any) -> tuple[int, int]:
+            parameters, _ = self.get_nparams_and_flops(model, 0)
+            return parameters, parameters
+
+        def build_flops_estimator(self, model: Any, *, seq_len: int) -> Callable[[Any], int]:
+            _, per_token = self.get_nparams_and_flops(model, seq_len)
+            return lambda batch: per_token * batch["input"].numel()
+
+    if V05:
+        state_dict_adapter_cls = Adapter
+        parallelize = parallelize_05
 
     def __init__(self, config: Config) -> None:
         BaseModel.__init__(self)  # the backend's own constructor applies the patches
@@ -81,6 +123,8 @@ class TransformersModel(HFTransformerModel):
 
     def get_attention_masks(self, positions: torch.Tensor) -> None:
         """Leave the masks to ``transformers``, which finds documents by their positions, and knows each layer's window."""
+
+    get_attention_metadata = _get_attention_metadata = get_attention_masks  # its names in TorchTitan 0.5
 
     @torch.no_grad()
     def init_states(self, *, buffer_device: torch.device | None = None) -> None:
@@ -116,65 +160,30 @@ def _unsharded(module: nn.Module) -> Iterator[None]:
         module._parameters[name] = shard  # type: ignore[assignment]
 
 
-class Adapter(StateDictAdapter):
-    """Converts between TorchTitan's names and those of ``transformers``, which saves tied embeddings once."""
-
-    def __init__(self, model_config: Any, hf_assets_path: str | None) -> None:
-        super().__init__(model_config, hf_assets_path)
-        with torch.device("meta"):
-            model = model_config.build()
-        self._is_tied = model.enable_weight_tying
-        paths = {module: path for path, module in model.model.named_modules()}
-        self._paths = {name: paths[module] for name, module in model.named_children()}
-
-    def to_hf(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        return {
-            _renamed(name, self._paths): tensor
-            for name, tensor in state_dict.items()
-            if not (self._is_tied and name == "lm_head.weight")
-        }
-
-    def from_hf(self, hf_state_dict: dict[str, Any]) -> dict[str, Any]:
-        names = {path: name for name, path in self._paths.items()}
-        state_dict = {_renamed(name, names): tensor for name, tensor in hf_state_dict.items()}
-        if self._is_tied and "tok_embeddings.weight" in state_dict:
-            state_dict["lm_head.weight"] = state_dict["tok_embeddings.weight"]
-        return state_dict
-
-
-def _renamed(name: str, modules: dict[str, str]) -> str:
-    return re.sub(rf"^({'|'.join(map(re.escape, modules))})(?=\.)", lambda found: modules[found[1]], name)
-
-
-def parallelize(
-    model: TransformersModel, *, parallel_dims: Any, training: Any, parallelism: Any, **options: Any
-) -> TransformersModel:
-    """Apply activation checkpointing, compilation and the backend's FSDP. Its own function would untie the embeddings."""
-    if options["ac_config"] is not None:
-        options["ac_config"].build(dump_folder=options["dump_folder"]).apply(model)
-    compile_config = options["compile_config"]
-    if compile_config.enable and "model" in compile_config.components:
-        apply_compile(model, compile_config=compile_config, parallel_dims=parallel_dims)
-    apply_fsdp(
-        model,
-        parallel_dims.get_mesh(["dp_replicate", "fsdp"] if parallel_dims.dp_replicate_enabled else ["fsdp"]),
-        param_dtype=TORCH_DTYPE_MAP[training.mixed_precision_param],
-        reduce_dtype=TORCH_DTYPE_MAP[training.mixed_precision_reduce],
-        pp_enabled=False,
-        cpu_offload=training.enable_cpu_offload,
-        reshard_after_forward_policy=parallelism.fsdp_reshard_after_forward,
-        enable_symm_mem=parallelism.enable_fsdp_symm_mem,
-    )
-    return model
+def model_config(fields: dict[str, Any], attention: str = "sdpa") -> TransformersModel.Config:
+    length = {"max_context_length": hf_fields.shape(fields).max_seq_len} if V05 else {}
+    return TransformersModel.Config(hf_fields=fields, attention=attention, **length)
 
 
 def model_spec(fields: dict[str, Any]) -> ModelSpec:
+    config = model_config(fields, _attention(fields))
+    if V05:
+        return ModelSpec(TRANSFORMERS, fields["model_type"], config)
     return ModelSpec(
         name=TRANSFORMERS,
         flavor=fields["model_type"],
-        model=TransformersModel.Config(hf_fields=fields),
-        parallelize_fn=parallelize,
+        model=config,
+        parallelize_fn=parallelize_03,
         pipelining_fn=None,
         post_optimizer_build_fn=None,
         state_dict_adapter=Adapter,
     )
+
+
+def _attention(fields: dict[str, Any]) -> str:
+    """Choose FlexAttention on an accelerator, since SDPA would need a dense mask for each sequence."""
+    can_use_flex = hf_fields.shape(fields).head_dim >= FLEX_HEAD_DIM and not fields.get("attention_dropout")
+    if not (accelerator_present() and can_use_flex):
+        return "sdpa"
+    with torch.device("meta"):
+        return "flex_attention" if causal_lm(fields, "eager")._supports_flex_attn else "sdpa"

@@ -10,8 +10,8 @@ from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig
 
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.hf.backend import Adapter, TransformersModel, causal_lm
-from torchtitan_diloco.titan.version import installed
+from torchtitan_diloco.titan.hf.backend import Adapter, causal_lm, model_config
+from torchtitan_diloco.titan.version import V05, installed
 from torchtitan_diloco.units import first_names
 
 WINDOW = 8
@@ -71,7 +71,7 @@ def _compare(fields: dict[str, Any]) -> str:
         parameter.add_(
             torch.randn_like(parameter), alpha=0.2
         )  # large enough to show a soft cap, and any bias
-    config = TransformersModel.Config(hf_fields=fields)
+    config = model_config(fields)
     with torch.device("meta"):
         ours = config.build()
     # As in training, where a tensor that ``init_states`` misses would keep whatever its memory held.
@@ -86,8 +86,11 @@ def _compare(fields: dict[str, Any]) -> str:
 
     documents = [torch.randint(VOCABULARY, (1, length)) for length in DOCUMENTS]
     expected = torch.cat([theirs(document).logits for document in documents], 1)
+    tokens = torch.cat(documents, 1)
     positions = torch.cat([torch.arange(length) for length in DOCUMENTS])[None]
-    difference = (ours.eval()(torch.cat(documents, 1), positions=positions) - expected).abs().max()
+    if V05:  # it has no batch dimension
+        tokens, positions = tokens[0], positions[0]
+    difference = (ours.eval()(tokens, positions=positions) - expected).abs().max()
     if not difference <= TOLERANCE * expected.abs().max():
         return (
             f"its logits differ from those of transformers by up to {difference:.2g}. TorchTitan's backend applies "
