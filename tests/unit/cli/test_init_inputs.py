@@ -134,8 +134,7 @@ def test_a_model_that_exceeds_this_machine_gets_a_warning(total, gpus, lines, mo
 @pytest.mark.parametrize(
     "kind, advice",
     [
-        ("mistral", "choose a Llama or Qwen3 model"),
-        ("qwen2", "choose a Llama or Qwen3 model"),
+        ("gpt2", "such as Gemma 3, OLMo 2, Mistral, Qwen2 or SmolLM3"),
         ("qwen3_moe", 'set model.name = "qwen3"'),
         ("gpt_oss", 'set model.name = "gpt_oss"'),
     ],

@@ -35,7 +35,8 @@ else:
 
 def causal_lm(fields: dict[str, Any], attention: str) -> Any:
     """Build the installed ``transformers``' own class for a config.json. No file is read, and no other code is run."""
-    config = AutoConfig.for_model(**deepcopy(fields) | {"use_cache": False})
+    config = AutoConfig.for_model(**deepcopy(fields))
+    config.use_cache = False
     return AutoModelForCausalLM.from_config(
         config, attn_implementation=attention, dtype=torch.get_default_dtype(), trust_remote_code=False
     )
@@ -111,7 +112,7 @@ class TransformersModel(HFTransformerModel):
     def __init__(self, config: Config) -> None:
         BaseModel.__init__(self)  # the backend's own constructor applies the patches
         # Only its parts are registered, so that each tensor has one name.
-        vars(self)["model"] = causal_lm(config.hf_fields, config.attention)
+        object.__setattr__(self, "model", causal_lm(config.hf_fields, config.attention))
         self.layers = SliceableModuleDict({str(i): layer for i, layer in enumerate(self.model.model.layers)})
         self._modules.update(self.named_children())
         self.enable_weight_tying = self.lm_head.weight is self.tok_embeddings.weight
@@ -147,7 +148,9 @@ def _unsharded(module: nn.Module) -> Iterator[None]:
 
     All ranks have the same seed, so they draw the same whole tensors.
     """
-    shards = {name: each for name, each in module._parameters.items() if isinstance(each, DTensor)}
+    shards: dict[str, Any] = {
+        name: each for name, each in module._parameters.items() if isinstance(each, DTensor)
+    }
     for name, shard in shards.items():
         module._parameters[name] = nn.Parameter(
             torch.zeros(shard.shape, dtype=shard.dtype, device=shard.device)
@@ -157,7 +160,7 @@ def _unsharded(module: nn.Module) -> Iterator[None]:
         whole = getattr(module, name).detach()
         own = distribute_tensor(whole, shard.device_mesh, shard.placements, src_data_rank=None)
         shard.to_local().copy_(own.to_local())
-        module._parameters[name] = shard  # type: ignore[assignment]
+        module._parameters[name] = shard
 
 
 def model_config(fields: dict[str, Any], attention: str = "sdpa") -> TransformersModel.Config:
