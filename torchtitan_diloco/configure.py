@@ -5,9 +5,16 @@ import os
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import fields
+from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import BOS, LONGEST_SEQUENCE, recorded_settings, resumed_record
+from torchtitan_diloco.checkpoint.model_record import (
+    BOS,
+    LONGEST_SEQUENCE,
+    ModelRecord,
+    recorded_settings,
+    resumed_record,
+)
 from torchtitan_diloco.config.hf_config import chosen_rope
 from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values
@@ -159,6 +166,7 @@ def own_code_findings(config: RunConfig) -> list[Finding]:
 
     config = deepcopy(config)
     config.model.flavor_version = _flavor_version(config)
+    config.training.disable_cuda_graphs |= bool(graphs_off_note(config))
     found = []
     for name in ("training", "validation"):
         if file := chat_file(section := getattr(config, name)):  # translating it would copy and read the file
@@ -219,8 +227,18 @@ def _flavor_version(config: RunConfig) -> Any:
         return "0.3"
     if config.model.flavor_version != "auto":
         return config.model.flavor_version
-    record = resumed_record(config)
+    record = resumed_record(config) or _branch_record(config)
     return "installed" if record is None else record.settings.get("model", {}).get("flavor_version", "0.3")
+
+
+def _branch_record(config: RunConfig) -> ModelRecord | None:
+    """Return the record at checkpoint.initial_load_path, or None if that is no checkpoint or milestone of a run."""
+    from torchtitan_diloco.checkpoint.branch_point import SETTING, Stored
+
+    with suppress(OSError, ValueError):  # the island reports a damaged folder when it loads that
+        if (path := config.checkpoint.initial_load_path) and (stored := Stored.read(Path(path))).description:
+            return ModelRecord.read(stored.folder, stored.files, SETTING, tokenizer=False) or ModelRecord({})
+    return None
 
 
 def _open_corpora(config: RunConfig) -> dict[str, Any]:

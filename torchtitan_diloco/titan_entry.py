@@ -134,7 +134,8 @@ def island_config(file: Path, settings: Mapping[str, Any]) -> FlaggedConfig:
         flags = {flag.key: flag.text for flag in parse_overrides(sys.argv[1:])}
     origin = Origin(file, settings)
     resolved = origin.load({})
-    if resolved.config.islands and _ID in flags:  # TorchTitan applies the flag too late to select a table
+    # TorchTitan applies the flag too late to select a table, or the checkpoint that says which flavors the run has.
+    if _ID in flags and (resolved.config.islands or is_user_base(resolved.config.job.base)):
         origin.settings[_ID] = flags[_ID]
         resolved = origin.load({})
     _require_one_dump_folder(resolved.one_island())

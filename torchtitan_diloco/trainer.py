@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torchtitan.components.checkpointer import DATALOADER
@@ -44,6 +44,7 @@ from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import (
     DataloaderExhaustedError,
     backward_passes,
+    batches_per_step,
     collect_skipped_garbage,
     gradient_norm,
     local_batch_size,
@@ -67,7 +68,7 @@ from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
 from torchtitan_diloco.titan.own_classes import overridden
-from torchtitan_diloco.titan.own_loader import FoldedData, peek
+from torchtitan_diloco.titan.own_loader import FoldedData, ReadAhead, peek
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
 from torchtitan_diloco.titan.tensors import model_parameters
@@ -141,6 +142,9 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self._has_own_loader = bool(folded) or not partition_training_data(self)
         if folded and config.checkpoint.enable:
             self.checkpointer.states[DATALOADER] = folded
+        may_end = config.base_notes or not getattr(config.dataloader, "infinite", True)
+        has_corpus = isinstance(self.dataloader, CorpusDataLoader)
+        self._read_ahead = ReadAhead(batches_per_step(self)) if may_end and not has_corpus else None
         require_lambda_schedule(self.lr_schedulers)
         self._optimizer_changes = keep_hyperparameters(self.optimizers.optimizers)
         choose_products(self.optimizers.optimizers, config.emulate_bfloat16)
@@ -310,13 +314,10 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.drain.raise_failure()
         began = time.monotonic()
         self.trace.step = self.step
-        try:
-            self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
-        except DataloaderExhaustedError:
-            self._continue_after(self.step - 1)  # TorchTitan cancels the step, and would save nothing
-            self.drain.request("there is no more data")
-            self._stop_early()
-            raise
+        if self._read_ahead and self.group.any(not self._read_ahead.fill(data_iterator)):
+            self._stop_without_data()
+        batches = self._read_ahead.before(data_iterator) if self._read_ahead else data_iterator
+        self._continue_after(self.method.inner_step(self.step, partial(self._attempt, batches)))
         self._load_step.trained(self.step)
         self.trial.after_step(began, model_parameters(self.model_parts))
         try:
@@ -508,6 +509,17 @@ class DiLoCoTrainer(GraphSafeTrainer):
             logger.warning("%s", reason)
         self.trace.event("end", tokens=0)
         self.trace.state("done", reason)
+
+    def _stop_without_data(self) -> NoReturn:
+        """Save the last step, and end the Slurm chain, whose next job could only repeat the data. Call on all ranks."""
+        self._continue_after(self.step - 1)  # TorchTitan cancels the step, and would save nothing
+        reason = "there is no more data"
+        self.drain.request(reason)
+        self._stop_early()
+        self.trace.state(
+            "fatal", f"{reason} after step {self.step}; let the loader repeat, or give it more data"
+        )
+        raise DataloaderExhaustedError
 
     def _stop_early(self, saved: bool = False) -> None:
         """Record the reason, leave the run and save a checkpoint unless already ``saved``. Call on all ranks."""

@@ -41,6 +41,16 @@ def recorded(self, number):
 data.SumLoader.sequence = recorded
 everything = config_registry.everything
 """
+ENDING = """
+import os
+from itertools import islice
+
+from sums import config_registry, data
+
+batches = data.SumLoader.__iter__
+data.SumLoader.__iter__ = lambda self: islice(batches(self), 3 + int(os.environ["RANK"]))
+small = config_registry.small
+"""
 EARLIER = """
 from sums import config_registry as team
 
@@ -152,6 +162,18 @@ def test_an_island_that_draws_the_batches_of_a_resumed_one_is_stopped(start):
     assert second.end(HANG_S) != 0
     assert "draw the same batches from the loader of job.base; set data.loader_ranks" in second.output
     assert not run.events(1, "inner") and run.process.poll() is None
+
+
+def test_an_island_saves_if_the_loader_of_one_rank_ends(project):
+    (project / "ending.py").write_text(ENDING)
+    flags = ("--job.base=ending:small", "--semi_sync.num_islands=1", "--transport.kind=memory")
+    run = HandStarted(project, project / "sums.toml", *flags, ranks=2, name=RUN, path=project)
+    try:
+        assert run.end(HANG_S) == 0, run.output[-4000:]
+    finally:
+        run.stop()
+    assert run.state(0)["state"] == "fatal" and "no more data after step 3" in run.state(0)["reason"]
+    assert (run.path / "island-0/checkpoint/step-3").is_dir()
 
 
 def test_torchtitans_entry_point_trains_the_one_added_function(project):

@@ -127,6 +127,11 @@ def broken_settings(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
             yield (key, "model.name"), f"{refused}; set it to {json.dumps(value)}"
     for key in custom_keys(model):
         yield (f"model.{key}", "model.name"), f"{refused}; change its config.json instead"
+    if isinstance(padding := fields.get("pad_token_id"), int) and 0 < model.vocab_size <= padding:
+        yield (
+            ("model.vocab_size", "model.name"),
+            f"leaves out this model's pad_token_id; set it to more than {padding}, or to 0",
+        )
     if model.n_layers > (most := fields["num_hidden_layers"]):
         yield (
             ("model.n_layers", "model.name"),

@@ -55,7 +55,10 @@ def lacks_tokenizer_files(config: RunConfig) -> bool:
     try:
         tokenizer_folder(config.model.hf_assets_path)
     except Absent:
-        return bool(own_tokenizer(config))
+        if own_tokenizer(config):
+            from torchtitan_diloco.titan.generate_catalog import loads_tokenizer_files  # slow: imports torch
+
+            return not loads_tokenizer_files(config.job.base)
     return False
 
 

@@ -11,7 +11,7 @@ import torch.distributed.checkpoint as dcp
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
 from torchtitan_diloco.checkpoint.model_record import trained_with_bos
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import own_tokenizer, tokenizer_folder
+from torchtitan_diloco.config.tokenizer import lacks_tokenizer_files, own_tokenizer, tokenizer_folder
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
 from torchtitan_diloco.data.reading.run_sources import CORPORA, recorded_placement
 from torchtitan_diloco.data.reading.samples import reopen
@@ -60,6 +60,11 @@ def evaluate_mixture(
         logger.warning("note: %s", note)
     model, config = trained.model, trained.config
     settings = trained.record.settings if trained.record else {}
+    if lacks_tokenizer_files(config):
+        raise UserError(
+            f"{data.setting}: cannot be checked against {own_tokenizer(config)}, which has no tokenizer.json in "
+            "model.hf_assets_path; read the run's own validation in `status`, or score the export in your code"
+        )
     if not (trained.has_sources or is_token_source(data.corpus)) and (name := own_tokenizer(config)):
         raise UserError(
             f"{data.setting}: a prepared corpus does not have the token ids of {name}, which the model was trained "

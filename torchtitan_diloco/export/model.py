@@ -6,6 +6,7 @@ from typing import Any
 import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torchtitan.models.common.rope import ComplexRoPE, CosSinRoPE
 
 from torchtitan_diloco.checkpoint.commit_marker import broken
 from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
@@ -73,6 +74,11 @@ class BlankModel:
 
     def module_classes(self) -> set[type]:
         return {type(module) for module in self._model.modules()}
+
+    def differing_parts(self, other: "BlankModel") -> list[str]:
+        """Name the tensors, norms and rotary embeddings that only one of two models has in that place."""
+        mine, theirs = ({*one.blank, *_norms_and_ropes(one._model)} for one in (self, other))
+        return sorted(mine ^ theirs)
 
     def global_parameters(self, checkpoint: Checkpoint) -> Iterator[Part]:
         """Verify a checkpoint and return its global parameters, block by block. Raises UserError."""
@@ -148,6 +154,14 @@ class BlankModel:
         lost = unknown_to_hf(self.adapter(), self.blank)
         parameters = self.stored({name: self.blank[name] for name in lost if name not in buffers})
         return [*parameters], [*self.stored({name: self.blank[name] for name in lost if name in buffers})]
+
+
+def _norms_and_ropes(model: nn.Module) -> Iterator[str]:
+    """Yield the path and the kind of each. They may have no tensor in the state dict."""
+    for path, module in model.named_modules(remove_duplicate=False):
+        for kind in (nn.RMSNorm, nn.LayerNorm, ComplexRoPE, CosSinRoPE):
+            if isinstance(module, kind):
+                yield f"{path} ({kind.__name__})"
 
 
 def _children(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:

@@ -17,7 +17,6 @@ from torchtitan_diloco.export.model import BlankModel
 from torchtitan_diloco.outer.identity import Identity, changed, identity_in
 from torchtitan_diloco.titan.api import Module
 from torchtitan_diloco.titan.identity import architecture, tokenizer_identity
-from torchtitan_diloco.titan.model import model_spec
 from torchtitan_diloco.titan.own_classes import overridden, own_classes
 from torchtitan_diloco.titan.shape import shape_of
 from torchtitan_diloco.units import first_names
@@ -100,9 +99,10 @@ class TrainedModel:
         shape = shape_of(self.model.spec.model)
         if shape.name and not shape.experts:
             sizes = {key: getattr(shape, key) for key in ("name", "n_layers", "vocab_size", *SHAPE_KEYS)}
-            standard = architecture(model_spec(ModelConfig(**sizes)))
+            standard = BlankModel(RunConfig(model=ModelConfig(**sizes)))
             mine = architecture(replace(self.model.spec, name=shape.name, model=self.model.architecture))
-            names += changed(mine, standard)
+            names += changed(mine, architecture(standard.spec))
+            names += [] if names else self.model.differing_parts(standard)
         return sorted(names)
 
     def notes(self, given: RunConfig) -> list[str]:

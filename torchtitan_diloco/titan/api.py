@@ -102,6 +102,12 @@ def backward_passes(trainer: Trainer) -> int:
     return trainer.gradient_accumulation_steps if V04 else 1
 
 
+def batches_per_step(trainer: Trainer) -> int:
+    """Return the number of batches that a step draws from the loader."""
+    microbatches = trainer.num_pp_microbatches if V04 else trainer.num_pipeline_parallel_microbatches
+    return int(trainer.gradient_accumulation_steps * microbatches)
+
+
 def collect_skipped_garbage(trainer: Trainer, step: int, target: int) -> None:
     """Run a garbage collection that a jump from ``step`` to ``target`` skips. TorchTitan turns Python's own off."""
     collector = trainer.engine.garbage_collector if V04 else trainer.gc_handler

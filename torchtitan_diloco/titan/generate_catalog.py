@@ -131,6 +131,15 @@ def overriding_class(base: str, component: str) -> str:
     return kind.__name__ if overridden(kind) else ""
 
 
+def loads_tokenizer_files(base: str) -> bool:
+    """Return whether the tokenizer of the user's function loads its files as TorchTitan's does."""
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+    kind = class_of(user_config(base).tokenizer)
+    loads_others = "_load_tokenizer_from_path" in overridden(kind) or "__init__" in overridden(kind)
+    return issubclass(kind, HuggingFaceTokenizer) and not loads_others
+
+
 def values_of(config: Any) -> dict[str, Any]:
     """Return the value of every dotted TOML key that a ``Trainer.Config`` determines."""
     if V04:
@@ -175,7 +184,8 @@ def optimizer_values(group: Any) -> dict[str, Any]:
     """Return the [optimizer] values of a TorchTitan parameter group."""
     decay = 0.0 if group.optimizer_name == "Adam" else 0.01
     torch_defaults = {"lr": 1e-3, "betas": (0.9, 0.999), "eps": 1e-8, "weight_decay": decay}
-    options = torch_defaults | group.optimizer_kwargs
+    is_adam = group.optimizer_name in ("Adam", "AdamW")
+    options = (torch_defaults if is_adam else {}) | group.optimizer_kwargs
     return hyperparameter_values(group.optimizer_name, options)
 
 

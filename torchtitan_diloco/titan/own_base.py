@@ -2,6 +2,8 @@
 
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
+from copy import copy, deepcopy
 from dataclasses import fields, make_dataclass, replace
 from typing import Any
 
@@ -32,30 +34,39 @@ def call_function(name: str, function: Callable[[], Any]) -> Any:
     with without_message("initial_load_model_only=True has no effect"):
         config = function()
         _require_trainer(name, config)
-        applied = override_parts(config, _WRAPPED)
+        applied = [entry for entry in config.override.imports if _matches(config, entry)]
+        override_parts(config, _WRAPPED, applied)
     config.override = replace(
         config.override, imports=[entry for entry in config.override.imports if entry not in applied]
     )
     return config
 
 
-def override_parts(config: Any, names: Collection[str]) -> list[Any]:
-    """Apply ``override.imports`` to these fields of a trainer's config only, and return the entries that matched."""
+def override_parts(config: Any, names: Collection[str], entries: list[Any] | None = None) -> bool:
+    """Apply ``entries``, or all overrides, to these fields of a trainer's config. Return whether any matched."""
     values = {field.name: getattr(config, field.name) for field in fields(config) if field.name in names}
     part = make_dataclass("Parts", values, bases=(Configurable.Config,))(**values)
+    overrides = config.override if entries is None else replace(config.override, imports=entries)
     level = logging.root.manager.disable
-    logging.disable(logging.WARNING)  # TorchTitan warns of each entry that is meant for another field
+    logging.disable(logging.WARNING)  # TorchTitan warns if the entries are meant for other fields
     try:
-        matched = [
-            entry
-            for entry in config.override.imports
-            if apply_overrides(replace(config.override, imports=[entry]), part)
-        ]
+        matched = apply_overrides(overrides, part)
     finally:
         logging.disable(level)
     for name in values:
         setattr(config, name, getattr(part, name))
-    return matched
+    return bool(matched)
+
+
+def _matches(config: Any, entry: Any) -> bool:
+    """Return whether an override replaces a component that an island wraps."""
+    trial = copy(config)
+    for name in {field.name for field in fields(config)}.intersection(_WRAPPED):
+        setattr(trial, name, deepcopy(getattr(config, name)))
+    # A login node or the hub's host may lack the kernels that an override imports. The trainer reports that itself.
+    with suppress(ImportError):
+        return override_parts(trial, _WRAPPED, [entry])
+    return False
 
 
 def _require_trainer(name: str, config: Any) -> None:

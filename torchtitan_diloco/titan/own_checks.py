@@ -1,6 +1,6 @@
 """Refuse the settings that cannot work with a component of the user's, and warn of a loader that islands cannot split."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any
@@ -8,13 +8,16 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.checkpoint.model_record import resumed_record
+from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import own_tokenizer
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.titan.generate_catalog import HYPERPARAMETERS
 from torchtitan_diloco.titan.lr_schedule import require_lambda_schedule
 from torchtitan_diloco.titan.own_base import override_parts
 from torchtitan_diloco.titan.own_classes import class_of, overridden
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers
+from torchtitan_diloco.titan.sections import require_places
 from torchtitan_diloco.titan.upstream_loader import is_splittable
 from torchtitan_diloco.titan.validation import OwnValidator
 from torchtitan_diloco.titan.version import V04
@@ -32,11 +35,33 @@ def require_usable_parts(run: RunConfig, config: Any) -> None:
         )
     if schedulers := _trial_schedule(config):
         require_lambda_schedule(schedulers)
-    if isinstance(config.optimizer, GroupedOptimizers.Config) and _overrides_optimizer(config):
+    if not config.override.imports:
+        return
+    trial = deepcopy(config)
+    with suppress(ImportError):  # only the compute nodes may have what an override imports
+        override_parts(trial, ["loss", "optim" if V04 else "optimizer"])
+    grouped = GroupedOptimizers.Config
+    if isinstance(config.optimizer, grouped) and not isinstance(trial.optimizer, grouped):
         key = "optimizer.param_groups" if run.optimizer.param_groups else "optimizer.name"
         raise UserError(
             f"{key}: an override of job.base replaces the optimizer that applies it; remove one of them"
         )
+    if run.loss.z_loss and not hasattr(getattr(trial.loss, "loss_fn", trial.loss), "z_loss"):
+        raise UserError(
+            "loss.z_loss: an override of job.base replaces the loss that applies it; remove one of them"
+        )
+
+
+def require_optimizer_keys(run: RunConfig, written: Collection[str]) -> None:
+    """Raise UserError if the file sets a key of Adam's that the optimizer of job.base lacks.
+
+    The translation cannot notice that if the key has its default value.
+    """
+    values = base_values(run.job.base)
+    name = run.optimizer.name
+    if name == values.get("optimizer.name") and name not in ("Adam", "AdamW"):
+        keys = [key for key in HYPERPARAMETERS if f"optimizer.{key}" in written]
+        require_places("optimizer", keys, [key for key in keys if f"optimizer.{key}" in values], name)
 
 
 def part_notes(run: RunConfig, config: Any) -> Iterator[Finding]:
@@ -88,11 +113,3 @@ def _trial_schedule(config: Any) -> Any:
     with suppress(Exception):  # the user's code can raise anything, and the trainer checks the real schedule
         return config.lr_scheduler.build(optimizers=[optimizer], training_steps=config.training.steps)
     return None
-
-
-def _overrides_optimizer(config: Any) -> bool:
-    if not config.override.imports:
-        return False
-    trial = deepcopy(config)
-    override_parts(trial, ["optim" if V04 else "optimizer"])
-    return not isinstance(trial.optimizer, GroupedOptimizers.Config)

@@ -9,11 +9,14 @@ from pathlib import Path
 import pytest
 import torch
 from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.loss import CrossEntropyLoss
 from torchtitan.components.metrics import MetricsProcessor
 from torchtitan.components.optimizer import LRSchedulersContainer
 from torchtitan.components.validate import Validator
 from torchtitan.config.override import derive, override
+from torchtitan.models.common import RMSNorm
 from torchtitan.models.common.attention import FlexAttention
+from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
 from torchtitan.trainer import Trainer
 
 from harness.events import events
@@ -215,7 +218,44 @@ def test_a_loader_that_ends_saves_the_last_step(use):
     )
     assert 2 < steps["steps"] == len(steps["logged"]) < 20
     assert (ISLAND / f"checkpoint/step-{steps['steps']}").is_dir()
-    assert "no more data" in (ISLAND / "state.json").read_text()
+    state = json.loads((ISLAND / "state.json").read_text())
+    assert state["state"] == "fatal" and "no more data" in state["reason"]
+
+
+def test_an_override_that_only_compute_nodes_can_import_stops_no_command(use, capsys, monkeypatch):
+    Path("gpu_kernels.py").write_text("import a_package_for_gpus\n")
+    monkeypatch.syspath_prepend(".")
+    use(lambda config: config.override.imports.append("gpu_kernels.fast"))
+    assert validate(capsys)[0] == 0
+    assert island_config().override.imports == ["gpu_kernels.fast"]
+
+
+@override(target=CrossEntropyLoss.Config)
+def plain_loss(config):
+    return CrossEntropyLoss.Config()
+
+
+def test_z_loss_is_not_lost_in_an_override(use, capsys):
+    use(lambda config: config.override.imports.append(f"{__name__}.plain_loss"))
+    code, text = validate(capsys, "--loss.z_loss=0.01")
+    assert code == 2 and "loss.z_loss: an override" in text
+
+
+@pytest.mark.parametrize("default", [0.01, 0.1], ids=["of PyTorch", "of the plug-in"])
+def test_a_key_with_adams_default_is_not_ignored_by_another_optimizer(use, default, capsys):
+    use(team.add_optimizer)
+    code, text = validate(capsys, f"--optimizer.weight_decay={default}")
+    assert code == 2 and "optimizer.weight_decay" in text
+
+
+def test_validate_turns_off_cuda_graphs_as_the_trainer_does(use, capsys):
+    def with_graphs(_):
+        config = qwen3_moe_debug()
+        config.training.disable_cuda_graphs = False
+        return config
+
+    use(with_graphs)
+    assert validate(capsys, "--parallelism.expert_parallel_degree=2", "--slurm.gpus_per_node=2")[0] == 0
 
 
 def test_the_file_changes_only_what_it_names(use):
@@ -425,6 +465,11 @@ def test_the_export_has_exactly_the_trained_model(use, method, capsys, monkeypat
     assert text.startswith("12+3") and len(text) == 44 and set(text) <= set(data.ALPHABET)
 
 
+def with_qk_norm(config):
+    norm = RMSNorm.Config(normalized_shape=16, elementwise_affine=False)
+    config.model_spec.model.layers[0].attention.qk_norm = norm
+
+
 def with_other_eps(config):
     config.model_spec.model.layers[0].ffn_norm.eps = 0.1
 
@@ -435,6 +480,7 @@ def with_other_eps(config):
         (team.add_gain, "GainedLlama"),
         (team.add_running_statistic, "NormalizedEmbedding"),
         (team.add_override, "SigmoidFeedForward"),
+        (with_qk_norm, "q_norm (RMSNorm)"),
         (with_other_eps, "model.norm_eps"),
         (team.add_optimizer, ""),
     ],

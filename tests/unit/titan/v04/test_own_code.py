@@ -219,3 +219,25 @@ def test_only_a_run_of_an_earlier_release_keeps_the_flavor_of_03(settings, flags
     config = island_config(*flags)
     assert (config.model.norm.eps == function().model.norm.eps) == (version == "installed")
     assert json.dumps(config.recorded_settings["model"]["flavor_version"]) == f'"{version}"'
+
+
+class Counted(optim.Optim):
+    @dataclass(kw_only=True, slots=True)
+    class Config(optim.Optim.Config):
+        label: str = "update"
+
+    def _update(self, loss):
+        CALLS.append(self.config.label)
+        return super()._update(loss)
+
+
+def test_an_own_update_calls_ours_which_has_no_assertion_on_the_device(monkeypatch):
+    def function():
+        config = everything()
+        config.optim = derive(config.optim, Counted.Config, label="mine")
+        return config
+
+    team_project.register(monkeypatch, function)
+    monkeypatch.setattr(torch, "_assert_async", lambda *_: CALLS.append("assertion"))
+    train_island()
+    assert CALLS.count("mine") == 4 and "assertion" not in CALLS
