@@ -14,10 +14,10 @@ from torchtitan_diloco.config.schema.outer import (
     merge_weight,
 )
 from torchtitan_diloco.outer.codec import Codec, make_codec
-from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
+from torchtitan_diloco.outer.fragments import Fragment, TensorSpec, averaged_names
 from torchtitan_diloco.outer.merge.forwarding import ForwardingMerger
 from torchtitan_diloco.outer.merge.merger import Merger
-from torchtitan_diloco.outer.merge.registry import MergeRule, select_groups, select_rules
+from torchtitan_diloco.outer.merge.registry import MEAN, MergeRule, select_groups, select_rules
 from torchtitan_diloco.outer.merge.rules import MergeContext
 from torchtitan_diloco.outer.merge.slices import count_for
 from torchtitan_diloco.outer.merge.tensor_merger import MergePolicy, TensorMerger
@@ -110,8 +110,9 @@ def build_merger(
     device = torch.device("cpu")
     if merge.device == "auto" and torch.cuda.is_available():
         device = torch.device("cuda", torch.cuda.current_device())
+    rules = build_rules(merge, (piece.spec for f in fragments for piece in f.pieces))
     policy = MergePolicy(
-        rules=build_rules(merge, (piece.spec for f in fragments for piece in f.pieces)),
+        rules=rules | dict.fromkeys(averaged_names(fragments), MEAN),
         context=MergeContext(
             ties_density=merge.ties_density, dare_drop=merge.dare_drop, iso_c_block=merge.iso_c_block
         ),

@@ -6,7 +6,7 @@ activation checkpointing, in parallelism and in their TorchTitan version.
 """
 
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import nn
@@ -51,8 +51,13 @@ class IslandParameters:
     """
 
     def __init__(
-        self, model_parts: Iterable[nn.Module], group: IslandGroup, omit: Collection[str] = ()
+        self,
+        model_parts: Iterable[nn.Module],
+        group: IslandGroup,
+        omit: Collection[str] = (),
+        averaged: Collection[str] = (),
     ) -> None:
+        """``omit`` names the tensors that are not exchanged, and ``averaged`` the buffers that the run averages."""
         self.group = group
         model_parts = list(model_parts)
         self._sharded = modules_of_type(model_parts, FSDPModule)
@@ -76,6 +81,7 @@ class IslandParameters:
                 "exchanged with other islands; change the parallelism degrees of this island"
             )
         self.specs = {name: spec for name, spec in layout.specs.items() if name not in omit}
+        self.specs |= {name: replace(self.specs[name], is_averaged=True) for name in averaged}
         self.omitted = {name: layout.specs[name] for name in omit}
         """The tensors that are not exchanged."""
         self._senders = layout.senders
@@ -158,7 +164,11 @@ class IslandParameters:
 
     @torch.no_grad()
     def rebase(self, fragment: Fragment, old: Shards, new: Shards, alpha: float = 0.0) -> None:
-        """Move the progress made since ``old`` onto ``alpha * old + (1 - alpha) * new``."""
+        """Move the progress made since ``old`` onto ``alpha * old + (1 - alpha) * new``.
+
+        An averaged buffer stays between that and its present value. If the island has since moved the same way as the
+        others, adding both moves would overshoot.
+        """
         self._reshard()
         old = self._copies.take(fragment, old)
         with self._staging.pushing():
@@ -169,7 +179,11 @@ class IslandParameters:
                 if alpha:
                     base = before.float() * alpha + base * (1.0 - alpha)
                 values = held.float()  # in place, in float32 training
-                held.copy_(values.sub_(before.to(held.dtype)).add_(base))
+                if shard.piece.spec.is_averaged:
+                    moved = values - before.to(held.dtype) + base
+                    held.copy_(moved.clamp_(torch.minimum(values, base), torch.maximum(values, base)))
+                else:
+                    held.copy_(values.sub_(before.to(held.dtype)).add_(base))
 
     # ---- between host memory and the gateways, from any thread with its own channel --------------------------------
 

@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from torchtitan_diloco.outer.buffers import Edges
+
 LAYER = re.compile(r"(?:^|\.)layers\.(\d+)\.")
 
 
@@ -21,11 +23,13 @@ class TensorSpec:
         name: Canonical name, without wrapper prefixes.
         shape: Shape of the whole tensor.
         dtype: The island's training dtype. It may differ between islands, because the outer state is always float32.
+        is_averaged: Whether it is a buffer that the run averages (see ``outer.buffers``). No partition depends on that.
     """
 
     name: str
     shape: tuple[int, ...]
     dtype: torch.dtype
+    is_averaged: bool = False
 
     @property
     def numel(self) -> int:
@@ -74,6 +78,12 @@ class Fragment:
     @property
     def numel(self) -> int:
         return sum(piece.numel for piece in self.pieces)
+
+    @property
+    def buffer_edges(self) -> Edges:
+        """The places of the averaged buffers."""
+        buffers = [piece.slice for piece in self.pieces if piece.spec.is_averaged]
+        return tuple(edge for here in buffers for edge in (here.start, here.stop))
 
     def views(self, flat: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:
         """Each piece of the fragment as a view of ``flat`` (1-D, ``numel`` elements) in its own shape."""
@@ -208,6 +218,11 @@ def _checked(bins: Sequence[Sequence[Rows]]) -> tuple[Fragment, ...]:
     if empty:
         raise ValueError(f"fragment {empty[0]} of {len(bins)} would be empty; use fewer fragments")
     return tuple(_fragment(i, rows) for i, rows in enumerate(bins))
+
+
+def averaged_names(fragments: Sequence[Fragment]) -> list[str]:
+    """List the averaged buffers of a partition."""
+    return sorted({p.spec.name for f in fragments for p in f.pieces if p.spec.is_averaged})
 
 
 def layout_of(fragments: Sequence[Fragment]) -> list[Any]:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import torch
 
+from torchtitan_diloco.outer.buffers import Edges, is_averaged, split_at
 from torchtitan_diloco.outer.kernels.tiles import pieces
 
 
@@ -16,6 +17,13 @@ def square_norm(flat: torch.Tensor) -> float:
         square = float(torch.dot(tile, tile))
         total += square if math.isfinite(square) else float(tile.double().square().sum())
     return total
+
+
+def square_norm_of_delta(part: torch.Tensor, first: int, buffers: Edges) -> float:
+    """Return ``square_norm`` of a delta from its element ``first`` on, without the values of the averaged buffers."""
+    ranges = split_at(buffers, first, first + part.numel())
+    deltas = [part[low - first : high - first] for low, high in ranges if not is_averaged(buffers, low)]
+    return sum(map(square_norm, deltas))
 
 
 @dataclass(slots=True)

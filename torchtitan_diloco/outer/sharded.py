@@ -92,6 +92,14 @@ def map_parts(function: Callable[..., T], tensor: torch.Tensor, *arguments: Any)
     return tensor.ranks.run({extent.rank: (function, tensor, *arguments) for extent in tensor.extents})
 
 
+def map_ranges(function: Callable[..., T], tensor: torch.Tensor, *arguments: Any) -> list[T]:
+    """Like ``map_parts``, as ``function(part, index of its first element, *arguments)``. Each rank must hold one extent."""
+    if not isinstance(tensor, ShardedTensor):
+        return [function(tensor, 0, *arguments)]
+    size = tensor.dtype.itemsize
+    return tensor.ranks.run({e.rank: (function, tensor, e.start // size, *arguments) for e in tensor.extents})
+
+
 def visit_bytes(
     tensor: torch.Tensor, start: int, stop: int, visit: Callable[[int, memoryview], T]
 ) -> list[T]:

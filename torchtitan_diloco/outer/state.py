@@ -1,7 +1,7 @@
 """The canonical outer state of a run: anchor, momentum, version, lineage and counters, unsharded and named."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ import torch
 from torchtitan_diloco.outer import rollback
 from torchtitan_diloco.outer.amendments import Amendment, Changes, adopt, in_order
 from torchtitan_diloco.outer.budget import AgreedBudget, ending, is_spent, merged_tokens
+from torchtitan_diloco.outer.buffers import is_averaged, split_at
 from torchtitan_diloco.outer.data_assignment import Holds, split
 from torchtitan_diloco.outer.description import (
     FORMAT,
@@ -42,6 +43,7 @@ from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.moments import MOMENTS
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.offload import offload
+from torchtitan_diloco.outer.optim.average import Average
 from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
 from torchtitan_diloco.outer.origin import (
     Origin,
@@ -495,6 +497,16 @@ def _adapted_step(
     return storage.outer_step(optimizer.adapted(merged.heaviest), state, merged)
 
 
+def _update_rules(optimizer: OuterOptimizer, start: int, stop: int) -> Iterator[tuple[slice, OuterOptimizer]]:
+    """Split a range of a fragment into slices of the fragment, each with the optimizer that updates it."""
+    for low, high in split_at(optimizer.buffer_edges, start, stop):
+        if is_averaged(optimizer.buffer_edges, low):
+            yield slice(low, high), Average()
+        else:
+            for part, at_its_rate in optimizer.by_rate(low, high):
+                yield slice(low + part.start, low + part.stop), at_its_rate
+
+
 def step_into(
     new: dict[str, torch.Tensor],
     optimizer: OuterOptimizer,
@@ -530,9 +542,9 @@ def step_into(
                 merge()  # ``Plan.sum_tile`` writes the weighted mean of the islands' deltas to values[tile]
             with delta_turns.take(number):
                 delta_checksum.add(array[tile])
-            for part, at_its_rate in optimizer.by_rate(first + tile.start, first + tile.stop):
-                here = slice(tile.start + part.start, tile.start + part.stop)
-                measured = at_its_rate.measured_update(
+            for part, rule in _update_rules(optimizer, first + tile.start, first + tile.stop):
+                here = slice(part.start - first, part.stop - first)
+                measured = rule.measured_update(
                     state.anchor[here],
                     values[here],
                     {name: tensor[here] for name, tensor in old.items()},

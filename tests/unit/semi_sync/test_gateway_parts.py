@@ -22,6 +22,8 @@ from torchtitan_diloco.semi_sync.gateways.parts import decode_part, divide, enco
 
 SHAPES = {"a": (301, 77), "b": (), "c": (5, 41, 53), "d": (7,)}
 FRAGMENTS = whole_model([TensorSpec(name, shape, torch.float32) for name, shape in SHAPES.items()])
+WITH_BUFFERS = whole_model([TensorSpec(n, shape, torch.float32, n in "bd") for n, shape in SHAPES.items()])
+both_models = pytest.mark.parametrize("fragments", [FRAGMENTS, WITH_BUFFERS], ids=["parameters", "buffers"])
 CODECS = [CodecConfig(wire=wire) for wire in registered()] + [
     CodecConfig(wire="fp4_e3m0", rounding="stochastic"),
     CodecConfig(wire="fp4_e3m0", result="int8"),
@@ -39,9 +41,10 @@ def bytes_of(encoded, segments, parts, part):
 @pytest.mark.parametrize(
     ("islands", "moment"), [(2, 0), (5, 0), (3, 1)], ids=["whole", "sliced", "per-tensor"]
 )
-def test_parts_encode_and_decode_like_the_whole(codec, islands, moment):
+@both_models
+def test_parts_encode_and_decode_like_the_whole(codec, islands, moment, fragments):
     wire = Compressor(
-        codec, MergeConfig(), FRAGMENTS, "run", 0, islands, OptimizerStateConfig(exp_avg=moment)
+        codec, MergeConfig(), fragments, "run", 0, islands, OptimizerStateConfig(exp_avg=moment)
     )
     delta, exp_avg = torch.randn(2, FRAGMENTS[0].numel, generator=torch.Generator().manual_seed(0))
     payload = wire.encode(0, 0, Flat(delta.clone()), exp_avg=exp_avg)
@@ -60,8 +63,9 @@ def test_parts_encode_and_decode_like_the_whole(codec, islands, moment):
 
 
 @pytest.mark.parametrize("wire", ["fp32", "topk_2bit"])
-def test_parts_decode_an_exact_result_like_the_whole(wire):
-    island = Compressor(CodecConfig(wire=wire, result="exact"), MergeConfig(), FRAGMENTS, "run", 0, 5)
+@both_models
+def test_parts_decode_an_exact_result_like_the_whole(wire, fragments):
+    island = Compressor(CodecConfig(wire=wire, result="exact"), MergeConfig(), fragments, "run", 0, 5)
     deltas = torch.randn(3, FRAGMENTS[0].numel, generator=torch.Generator().manual_seed(0))
     sent = [Contribution(i, 1, i + 1, island.encode(0, 0, Flat(delta))) for i, delta in enumerate(deltas)]
     merger, parts = island.merge, divide(island.merge, 0, [0, 2, 4])

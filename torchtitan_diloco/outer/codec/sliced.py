@@ -5,9 +5,13 @@ from dataclasses import dataclass
 
 import torch
 
+from torchtitan_diloco.outer.buffers import Edges, is_averaged
 from torchtitan_diloco.outer.codec.codec import Codec, Plan, check_flat
+from torchtitan_diloco.outer.codec.plain import Float32
 from torchtitan_diloco.outer.kernels.flat_view import Values
 from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles
+
+LOSSLESS = Float32()
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,18 +32,19 @@ class Slice:
 class SlicedPlan:
     """A ``Plan`` whose encoding concatenates those of the slices.
 
-    It decodes to the same values as an unsliced plan. With one slice, the bytes are identical too.
+    If the slices meet at multiples of the codec's unit, it decodes to the same values as an unsliced plan. With one slice,
+    the bytes are identical too.
     """
 
-    def __init__(self, codec: Codec, ranges: Sequence[tuple[int, int]]) -> None:
-        """Prepare slices for ``ranges``, which are contiguous from 0 and split at multiples of the codec's unit."""
+    def __init__(self, codec: Codec, ranges: Sequence[tuple[int, int]], buffers: Edges = ()) -> None:
+        """Prepare slices for ``ranges``, which are contiguous from 0. Those within averaged ``buffers`` are float32."""
         plans = {stop - start: codec.prepare(stop - start) for start, stop in ranges}
         self.codec = codec
         self.dtype = torch.float32
         self.numel = ranges[-1][1]
         slices, low = [], 0
         for start, stop in ranges:
-            plan = plans[stop - start]
+            plan = LOSSLESS.prepare(stop - start) if is_averaged(buffers, start) else plans[stop - start]
             slices.append(Slice(start, stop, low, low + plan.nbytes, plan))
             low += plan.nbytes
         self.slices = tuple(slices)

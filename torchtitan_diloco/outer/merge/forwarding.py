@@ -12,7 +12,7 @@ import torch
 from torchtitan_diloco.outer.codec import Codec
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.merge.merger import DELTA, Merger, Segment
+from torchtitan_diloco.outer.merge.merger import Merger, Segment
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights_of
 from torchtitan_diloco.outer.sharded import read_bytes
 
@@ -51,7 +51,8 @@ class ForwardingMerger(Merger):
 
     def segments_of_size(self, fragment: int, slot: int, result: bool, nbytes: int) -> list[Segment]:
         plan, count = self._plans[fragment], self._count(fragment, nbytes) if result else 1
-        return [Segment(DELTA, self._codec, 0, plan.numel, i * plan.nbytes) for i in range(count)]
+        segments = self.segments(fragment, slot)
+        return [s._replace(offset=s.offset + i * plan.nbytes) for i in range(count) for s in segments]
 
     def _count(self, fragment: int, nbytes: int) -> int:
         each = self._plans[fragment].nbytes + WEIGHT.size

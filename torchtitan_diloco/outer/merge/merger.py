@@ -2,10 +2,12 @@
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from itertools import count, islice
 from typing import NamedTuple
 
 import torch
 
+from torchtitan_diloco.outer.buffers import split_at
 from torchtitan_diloco.outer.codec import Codec, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
@@ -30,7 +32,8 @@ class Segment(NamedTuple):
 class Merger:
     """Computes the weighted mean. The exchange thread merges; the training thread reports each slot's outcome.
 
-    An owner encodes its merged slices with ``result_codec``, by default the deltas' codec.
+    An owner encodes its merged slices with ``result_codec``, by default the deltas' codec. A slice consists of one
+    or more *ranges*, which are encoded separately. Each averaged buffer has ranges of its own, in float32.
 
     With error feedback, an owner adds the previous encoding error to each merged slice. That residual changes only on a
     commit, and is dropped when the slice changes owner. Tensors are replaced, never modified, so the threads do not race.
@@ -55,23 +58,36 @@ class Merger:
         self._weight: Weight = weight
         self._fragments = fragments
         self._slices = slices
+        self._groups = [self._group(fragment) for fragment in fragments]
         self._plans = self.make_plans()
         self._result_plans = self._plans
         if result_codec is not None:
-            self._result_plans = [SlicedPlan(result_codec, self._ranges(f)) for f in fragments]
+            self._result_plans = [self._plan(result_codec, fragment) for fragment in fragments]
         self._error_feedback = error_feedback and not self._result_codec.is_plain
         self._run_id = run_id
         self._island = island
-        self._residuals: list[dict[int, torch.Tensor]] = [{} for _ in fragments]  # by slice
-        self._candidates: dict[int, tuple[int, dict[int, torch.Tensor]]] = {}  # fragment -> slot, by slice
+        self._residuals: list[dict[int, torch.Tensor]] = [{} for _ in fragments]  # by range
+        self._candidates: dict[int, tuple[int, dict[int, torch.Tensor]]] = {}  # fragment -> slot, by range
 
     def make_plans(self) -> list[SlicedPlan]:
         """Return new codec plans for the fragments' deltas."""
-        return [SlicedPlan(self._codec, self._ranges(fragment)) for fragment in self._fragments]
+        return [self._plan(self._codec, fragment) for fragment in self._fragments]
+
+    def _plan(self, codec: Codec, fragment: Fragment) -> SlicedPlan:
+        return SlicedPlan(codec, self._ranges(fragment), fragment.buffer_edges)
 
     def _ranges(self, fragment: Fragment) -> Sequence[tuple[int, int]]:
         """Return the ranges of values that are encoded separately."""
-        return cut(fragment.numel, self.unit, self._slices)
+        return [each for ranges in self._ranges_by_slice(fragment) for each in ranges]
+
+    def _group(self, fragment: Fragment) -> list[list[int]]:
+        """Return the indices of each slice's ranges."""
+        indices = count()
+        return [list(islice(indices, len(ranges))) for ranges in self._ranges_by_slice(fragment)]
+
+    def _ranges_by_slice(self, fragment: Fragment) -> list[list[tuple[int, int]]]:
+        edges = fragment.buffer_edges
+        return [list(split_at(edges, *each)) for each in cut(fragment.numel, self.unit, self._slices)]
 
     @property
     def weight(self) -> Weight:
@@ -87,7 +103,7 @@ class Merger:
     ) -> list[Segment]:
         """Return the layout of an island's payload or of the slot's result. For ``chosen``, see ``MomentSchedule``."""
         plan = (self._result_plans if result else self._plans)[fragment]
-        return [Segment(DELTA, plan.codec, s.start, s.stop, s.low) for s in plan.slices]
+        return [Segment(DELTA, s.plan.codec, s.start, s.stop, s.low) for s in plan.slices]
 
     def segments_of_size(self, fragment: int, slot: int, result: bool, nbytes: int) -> list[Segment]:
         """Like ``segments``, for a payload whose moments are not known yet. Only the channels' names may be wrong."""
@@ -120,11 +136,14 @@ class Merger:
 
     def sizes(self, fragment: int, slot: int = 0, chosen: Collection[str] = ()) -> tuple[int, ...]:
         """Return the byte size of each encoded slice. A payload concatenates the slices."""
-        return tuple(s.nbytes for s in self._plans[fragment].slices)
+        return self._slice_bytes(fragment, self._plans[fragment])
 
     def result_sizes(self, fragment: int, slot: int, chosen: Collection[str] = ()) -> tuple[int, ...]:
         """Return the bytes of each slice of the result."""
-        return tuple(s.nbytes for s in self._result_plans[fragment].slices)
+        return self._slice_bytes(fragment, self._result_plans[fragment])
+
+    def _slice_bytes(self, fragment: int, plan: SlicedPlan) -> tuple[int, ...]:
+        return tuple(sum(plan.slices[j].nbytes for j in group) for group in self._groups[fragment])
 
     def own(
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
@@ -134,9 +153,10 @@ class Merger:
         The contributions' payloads contain only these slices, concatenated.
         """
         plan = self._plans[fragment]
+        ranges = [j for each in slices for j in self._groups[fragment][each]]
         shares = weights_of(contributions, self._weight)
         is_lossless = self._codec.is_plain and self._result_codec.is_plain
-        if is_lossless and len(slices) == len(plan.slices):  # the mean is its own encoding
+        if is_lossless and len(ranges) == len(plan.slices):  # the mean is its own encoding
             self._candidates[fragment] = (slot, {})
             merged, _ = mean(contributions, self._weight, plan)
             return merged.whole().view(torch.uint8), shares
@@ -144,8 +164,8 @@ class Merger:
         # Floating-point sums depend on their order.
         ordered = sorted(contributions, key=lambda c: c.island)
         ordered_shares = weights_of(ordered, self._weight)
-        sources = [plan.slices[j] for j in slices]
-        results = [self._result_plans[fragment].slices[j] for j in slices]
+        sources = [plan.slices[j] for j in ranges]
+        results = [self._result_plans[fragment].slices[j] for j in ranges]
         source_bytes = [source.nbytes for source in sources]
         result_bytes = [result.nbytes for result in results]
         received = [torch.split(contribution.payload, source_bytes) for contribution in ordered]
@@ -155,7 +175,7 @@ class Merger:
         kept = self._residuals[fragment]
         candidates: dict[int, torch.Tensor] = {}
         pairs = []
-        for place, j in enumerate(slices):
+        for place, j in enumerate(ranges):
             result = results[place]
             if self._error_feedback and result.nbytes:  # a fragment of few units leaves some slices empty
                 candidates[j] = buffer_pool.empty(result.plan.numel)

@@ -85,7 +85,6 @@ class TensorMerger(Merger):
     ) -> None:
         super().__init__(codec, weight, fragments, slices, error_feedback, run_id, island, result_codec)
         self._policy = policy
-        self._groups = [group_tensors([piece.numel for piece in f.pieces], slices) for f in fragments]
         self._moment_plans = [SlicedPlan(policy.moment_codec, self._ranges(f)) for f in fragments]
 
     def __call__(
@@ -188,6 +187,9 @@ class TensorMerger(Merger):
 
     def _ranges(self, fragment: Fragment) -> Sequence[tuple[int, int]]:
         return [(piece.offset, piece.offset + piece.numel) for piece in fragment.pieces]
+
+    def _group(self, fragment: Fragment) -> list[list[int]]:
+        return group_tensors([piece.numel for piece in fragment.pieces], self._slices)
 
     def _channels(
         self, fragment: int, i: int, moments: Sequence[str], result: bool = False
@@ -342,7 +344,8 @@ class TensorMerger(Merger):
                 roots = zip(load(EXP_AVG_SQ), batches, strict=True)
                 context = replace(context, fisher=[root.square().mul_(batch) for root, batch in roots])
             merged = merge_tensor(rule, deltas, weights, context)
-        sums = ConsensusSums.measure(deltas, weights, merged) if policy.consensus else ConsensusSums()
+        is_measured = policy.consensus and not piece.spec.is_averaged  # a buffer's values are no delta
+        sums = ConsensusSums.measure(deltas, weights, merged) if is_measured else ConsensusSums()
         return merged.to("cpu", torch.float32).contiguous().view(-1), sums
 
 

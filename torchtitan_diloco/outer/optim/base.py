@@ -11,6 +11,7 @@ import torch
 from torchtitan_diloco.outer.adaptive import HeaviestDelta
 from torchtitan_diloco.outer.amendments import LR, MIN_LR_FACTOR, MOMENTUM, SCHEDULE, Amendment, at
 from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.buffers import Edges
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.norms import StepNorms
@@ -25,6 +26,7 @@ class OuterOptimizer(ABC):
     Attributes:
         lr_factors: Multiples of ``lr``, by tensor name. Other tensors use ``lr``.
         lr_ranges: The same for one flat buffer, as consecutive (start, stop, factor); see ``on``.
+        buffer_edges: After ``on``, the fragment's averaged buffers, which ``update`` never gets.
         done: The share of the run before the slot; see ``at``.
     """
 
@@ -34,6 +36,7 @@ class OuterOptimizer(ABC):
     schedule: Schedule = field(default_factory=Schedule)
     lr_factors: Mapping[str, float] = field(default_factory=dict, kw_only=True, hash=False, repr=False)
     lr_ranges: tuple[tuple[int, int, float], ...] = field(default=(), kw_only=True, repr=False)
+    buffer_edges: Edges = field(default=(), kw_only=True, repr=False)
     done: float = field(default=0.0, kw_only=True, compare=False, repr=False)
 
     def at(self, slot: int, amendments: Iterable[Amendment] = (), tokens: int = 0) -> Self:
@@ -66,10 +69,11 @@ class OuterOptimizer(ABC):
 
     def on(self, fragment: Fragment) -> Self:
         """Return the optimizer of a fragment's flat buffer."""
+        optimizer = replace(self, buffer_edges=fragment.buffer_edges)
         if not self.lr_factors:
-            return self
+            return optimizer
         ranges = [(p.offset, p.slice.stop, self.lr_factors.get(p.spec.name, 1.0)) for p in fragment.pieces]
-        return replace(self, lr_factors={}, lr_ranges=tuple(ranges))
+        return replace(optimizer, lr_factors={}, lr_ranges=tuple(ranges))
 
     def by_rate(self, start: int, stop: int) -> Iterator[tuple[slice, Self]]:
         """Split values ``start : stop`` of the buffer into slices of that range, each with the optimizer of its rate."""

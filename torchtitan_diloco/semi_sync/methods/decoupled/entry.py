@@ -149,7 +149,7 @@ class DecoupledEntry(Entry):
         """Make a delta unsent progress again, for the fragment's next send."""
         loop = self._loop
         fragment = loop.fragments[delta.fragment]
-        # A delta is reference - local, so subtracting it repeats its steps.
+        # A delta is reference - local, so subtracting it repeats its steps. An averaged buffer gets the saved values.
         loop.parameters.load(fragment, Progress(loop.parameters.stage(fragment), values).delta())
         loop.counters.add(delta.fragment, delta.steps, delta.tokens)
         if loop.gateway:

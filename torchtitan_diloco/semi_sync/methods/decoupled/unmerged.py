@@ -33,10 +33,11 @@ class Progress:
     def delta(self) -> Shards:
         """Return reference - local. The data path calls this on its own thread, while the island trains on.
 
-        As in ``PseudoGradient``, the reference is rounded to the training dtype.
+        As in ``PseudoGradient``, the reference is rounded to the training dtype, and an averaged buffer has its local values.
         """
         return {
-            piece: self.reference[piece].to(piece.spec.dtype) - values for piece, values in self.local.items()
+            piece: values if piece.spec.is_averaged else self.reference[piece].to(piece.spec.dtype) - values
+            for piece, values in self.local.items()
         }
 
 
