@@ -11,10 +11,11 @@ import torch
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.errors import Rejected
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.outer.norms import square_norm
+from torchtitan_diloco.outer.buffers import Edges
+from torchtitan_diloco.outer.norms import square_norm_of_delta
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.outliers import MIN_HISTORY, DeltaReport, describe_outliers
-from torchtitan_diloco.outer.sharded import map_parts
+from torchtitan_diloco.outer.sharded import map_ranges
 from torchtitan_diloco.semi_sync.loss_guard import Verdict
 
 HISTORY = 8  # merged deltas remembered per fragment
@@ -67,11 +68,14 @@ class DeltaGuard:
         self.resets = 0
         """Rejections that have reset this process. A delta sent before the latest of them is part of the same incident."""
 
-    def norm_of(self, flats: Iterable[torch.Tensor]) -> float:
-        """Return the L2 norm of flat tensors, which may be sharded. Return 0 without reading them if the guard is off."""
+    def norm_of(self, flats: Iterable[torch.Tensor], buffers: Edges = ()) -> float:
+        """Return the L2 norm of flat tensors, which may be sharded, without their averaged ``buffers``.
+
+        Returns 0 without reading them if the guard is off.
+        """
         if self._config.mode == "off":
             return 0.0
-        return math.sqrt(sum(square for flat in flats for square in map_parts(square_norm, flat)))
+        return math.sqrt(sum(s for flat in flats for s in map_ranges(square_norm_of_delta, flat, buffers)))
 
     def report(
         self,
