@@ -23,6 +23,7 @@ from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.validation import described
 from torchtitan_diloco.outer.amendments import NEWER, TOKENS, differences, differing_values
 from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS, remedy
 from torchtitan_diloco.outer.features import (
     FEATURES,
     Requirement,
@@ -31,7 +32,7 @@ from torchtitan_diloco.outer.features import (
     require,
     required_by,
 )
-from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
+from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, averaged_names
 from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM, changed, identity_in
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.merge.merger import Merger
@@ -113,8 +114,9 @@ class RunSpec:
         settings: Dotted key -> JSON value, as islands compare them.
         sizes: Number of values in each fragment.
         hand_over: See ``OuterState``.
-        tensors: Empty in runs with the plain mean and outer SGD, which 0.1.0 can join.
+        tensors: Empty in runs with the plain mean, outer SGD and no averaged buffers, which 0.1.0 can join.
         features: As the island has listed them. They cannot be derived from the settings, which an older island may share.
+        buffers: The names of the averaged buffers among ``tensors``.
     """
 
     run_id: str
@@ -123,6 +125,7 @@ class RunSpec:
     hand_over: bool
     tensors: Layout = ()
     features: tuple[Requirement, ...] = ()
+    buffers: tuple[str, ...] = ()
 
     @classmethod
     def of(
@@ -130,8 +133,13 @@ class RunSpec:
     ) -> "RunSpec":
         """Build an island's spec."""
         sizes = tuple(fragment.numel for fragment in fragments)
-        spec = cls(run_id, settings, sizes, hand_over, features=tuple(required_by(settings)))
-        if is_plain_mean(*spec._merging) and spec._section("outer", OuterConfig).name == "sgd":
+        buffers = tuple(averaged_names(fragments))
+        spec = cls(run_id, settings, sizes, hand_over, features=tuple(required_by(settings)), buffers=buffers)
+        if (
+            is_plain_mean(*spec._merging)
+            and spec._section("outer", OuterConfig).name == "sgd"
+            and not buffers
+        ):
             return spec
         return replace(
             spec, tensors=tuple(tuple((p.spec.name, p.shape) for p in f.pieces) for f in fragments)
@@ -183,7 +191,7 @@ class RunSpec:
         layout = self.tensors or tuple(((f"fragment {i}", (size,)),) for i, size in enumerate(self.sizes))
         fragments = []
         for i, tensors in enumerate(layout):
-            specs = [TensorSpec(name, shape, torch.float32) for name, shape in tensors]
+            specs = [TensorSpec(name, shape, torch.float32, name in self.buffers) for name, shape in tensors]
             ends = zip(specs, accumulate(spec.numel for spec in specs), strict=True)
             fragments.append(Fragment(i, tuple(Piece(s, end - s.numel, 0, s.rows) for s, end in ends)))
         return tuple(fragments)
@@ -251,6 +259,8 @@ class RunSpec:
             raise RequestError(
                 "refused", f"{why}; a run cannot change its model, so restore these or start a branch"
             )
+        if AVERAGED_BUFFERS in self.differences(old):
+            raise RequestError("refused", why)
         if {HELD_OUT_FROM, "data.held_out"}.intersection(self.differences(old)) == {HELD_OUT_FROM}:
             placement = old.settings.get(HELD_OUT_FROM, "end")
             raise RequestError("refused", f'{why}; set data.held_out_from = "{placement}" on this island')
@@ -289,6 +299,7 @@ class RunSpec:
         # Likewise, earlier versions would misread the payloads of a decoupled run that averages moments.
         key = CHOSEN_MOMENTS if self._merging[1].periods and self.hub_clock else "tensors"
         layout: dict[str, Any] = {key: tensors} if tensors else {"sizes": list(self.sizes)}
+        layout |= {"buffers": list(self.buffers)} if self.buffers else {}
         layout = {OWN_RESULT: layout} if self.has_own_result else layout
         layout = {BUDGETED: layout} if self.budget else layout
         if features := self.features:
@@ -327,6 +338,7 @@ class RunSpec:
                 bool(data["hand_over"]),
                 tensors,
                 features,
+                convert(data.get("buffers", ()), tuple[str, ...]),
             )
             if not 1 <= len(spec.sizes) <= MOST_FRAGMENTS or min(spec.sizes) < 1:
                 raise ValueError(f"{len(spec.sizes)} fragments, or an empty one")
@@ -374,7 +386,8 @@ class RunSpec:
         values = dict.fromkeys(self.differences(other, but), (None, None))
         values |= differing_values(self._compared, other._compared, but)
         shown = [f"{key}: {theirs!r} here, {mine!r} in the run" for key, (mine, theirs) in values.items()]
-        return f"the islands of a run must agree on {'; '.join(shown)}" if shown else ""
+        how = remedy(other.settings, self.settings)
+        return f"the islands of a run must agree on {'; '.join(shown)}{how}" if shown else ""
 
     def differences(self, other: "RunSpec", but: Collection[str] = ()) -> list[str]:
         """Return the keys that make the two specs incompatible."""
