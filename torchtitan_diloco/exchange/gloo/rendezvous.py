@@ -33,6 +33,7 @@ from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, LineageSuperseded, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
+from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.amendments import amended, differences, differing_values
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.identity import HELD_OUT_FROM
@@ -476,8 +477,9 @@ class Rendezvous:
                 try:
                     self._check_settings(peer, state)
                 except UserError as error:
-                    # A new site of a run that has begun returns with the run's held-out samples.
-                    if not (state.slot > peer.slot == 0 and HELD_OUT_FROM in str(error)):
+                    # A new site of a run that has begun returns with the run's held-out samples and rule for buffers.
+                    returns = HELD_OUT_FROM in str(error) or buffers.AVERAGED_BUFFERS in str(error)
+                    if not (state.slot > peer.slot == 0 and returns):
                         disagreements.append(error)
             outvoted = bool(disagreements) and self._is_outvoted(self._hello.member, others, state)
         except httpx.HTTPError as error:
@@ -628,6 +630,8 @@ class Rendezvous:
             shown = "; ".join(
                 f"{key}: {here!r} here, {there!r} there" for key, (here, there) in values.items()
             )
+            if peer.slot or holders([peer]):
+                shown += buffers.remedy(self._hello.settings, theirs)
             raise UserError(f"island {self._hello.island} and island {peer.island} must agree on {shown}")
 
     def _settings_of(self, peer: Peer) -> tuple[dict[str, Any], list[str]]:
