@@ -22,11 +22,9 @@ def fetch_terms(config: RunConfig) -> dict[str, Any]:
         UserError: The hub refuses the island, or the token, the CA file or the proxy cannot be used.
     """
     transport = config.transport
-    headers = {
-        RUN: as_header(config.job.name),
-        ISLAND: str(config.island.id),
-        "authorization": f"Bearer {read_token(transport.token_file)}",
-    }
+    headers = {RUN: as_header(config.job.name), ISLAND: str(config.island.id)}
+    if transport.token_file:
+        headers["authorization"] = f"Bearer {read_token(transport.token_file)}"
     trusted = client_context(transport.ca_file)
     problems = []
     with make_client(transport.urls, headers, trusted, 1, httpx.Timeout(TIMEOUT_S)) as client:
