@@ -5,7 +5,7 @@ together with Python's own integers where that is plain.
 """
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -147,6 +147,22 @@ def integers(block: np.ndarray, scale: np.float32, qmax: int, bits: np.ndarray |
         return [int(q) for q in np.rint(scaled)]
     uniform = (bits >> np.uint64(8)).astype(F32) * F32(2.0**-24)
     return [max(-qmax, min(qmax, int(q))) for q in np.floor(scaled + uniform)]
+
+
+def received(
+    delta: np.ndarray, wire: Wire, seed: int, weight: float = 1.0, buffers: Sequence[slice] = ()
+) -> np.ndarray:
+    """Return ``weight`` times the delta as it comes off the wire. int4 computes code * (scale * weight).
+
+    Averaged ``buffers`` travel in float32, and the codec's blocks begin anew after each.
+    """
+    assert not (buffers and wire.stochastic), "the noise of a part would need its offset"
+    values = delta * delta.dtype.type(weight)
+    edges = [0, *(edge for here in buffers for edge in (here.start, here.stop)), delta.size]
+    for start, stop in zip(edges[::2], edges[1::2], strict=True):
+        if wire.name != "fp32" and start < stop:
+            values[start:stop] = decode(wire, encode(wire, delta[start:stop], seed), stop - start, weight)
+    return values
 
 
 def encode_integers(values: np.ndarray, block: int, qmax: int, draw: Draw | None) -> np.ndarray:

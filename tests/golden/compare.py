@@ -305,7 +305,8 @@ def check_parameters(
             values = rows(local, piece)
             new = anchor[offset : offset + values.size].reshape(values.shape)
             offset += values.size
-            applied = apply(turn, values, sends[turn.slot].parameters[piece], new, rules[turn.slot])
+            sent = sends[turn.slot].parameters[piece]
+            applied = apply(turn, values, sent, new, rules[turn.slot], place(piece)[0])
             values[...] = rounded_to_bf16(applied) if place(piece)[0] in coarse else applied
 
     expect(f"island {island}, steps", steps, made)

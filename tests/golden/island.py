@@ -28,11 +28,13 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters, canonical_tensors
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.semi_sync import Setup, make_method, pace
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 VOCABULARY = 61  # odd, so that no number of ranks divides it
 ROW = 8  # tokens
+BUFFERS = ("2.magnitude",)
 
 
 @dataclass(frozen=True)
@@ -73,6 +75,7 @@ class Case:
     block: int | None = None
     density: float | None = None
     run: tuple[int, int] | None = None
+    averaged: Collection[str] = ()
 
     def config(self, plan: Plan, islands: int) -> SemiSyncConfig:
         return SemiSyncConfig(
@@ -117,6 +120,7 @@ class Case:
             weight=self.weight,
             wire=wire,
             feedback=self.feedback,
+            averaged=self.averaged,
             fragments=self.fragments,
             overlap=self.overlap,
             alpha=self.alpha,
@@ -141,6 +145,7 @@ class Edition2:
     overlap: int = 0
     alpha: float = 0.0
     budget: int = 0
+    averaged: Collection[str] = ()
 
     def config(self, plan: Plan, islands: int) -> SemiSyncConfig:
         sync_every, steps = self.run
@@ -169,6 +174,7 @@ class Edition2:
             overlap=self.overlap,
             alpha=self.alpha,
             budget=self.budget,
+            averaged=self.averaged,
             run=run,
             islands=islands,
             slots=slots,
@@ -275,12 +281,12 @@ class Island:
             started=float(number),
             run_id=run_id,
             group=self.group,
-            parameters=IslandParameters([self.model], self.group),
+            parameters=IslandParameters([self.model], self.group, averaged=case.averaged),
             trace=self.trace,
             drain=DrainFlag(),
             make_transport=make_transport,
             dump_sends=self.folder / "sends",
-            settings=dict(settings or {}),
+            settings={**(settings or {}), **buffers.as_settings(case.averaged)},
         )
         if isinstance(case, Edition2):  # as the trainer sets it up
             setup = replace(setup, sync_every=None, tokens=case.budget or None, background=True)

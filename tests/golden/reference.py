@@ -12,6 +12,11 @@ per value, and keeps training until the result arrives. With ``EDITION_2``, a sl
     anchor'  = anchor - lr (mu v' + delta)
     local_i' = anchor' + (local_i - sent_i)         rebase       ``overlap`` steps after the slot was due
 
+No gradient trains a buffer, such as a running statistic. Those that a run has ``averaged`` skip the codec and the outer step:
+
+    anchor'  = sum of w_i sent_i                    average
+    local_i' is rebased, but stays between anchor' and local_i
+
 ``schedule`` and ``keep_pace`` say when that happens, and ``replay`` runs it. Inner training is an input, and so is all that
 depends on a clock. The codecs are in ``codec_reference``, and the encoding of a merged delta is in ``slices_reference``.
 
@@ -27,7 +32,7 @@ from typing import Any
 
 import numpy as np
 
-from tests.golden.codec_reference import Wire, decode, encode, noise_seed, rounded_to_bf16
+from tests.golden.codec_reference import Wire, noise_seed, received, rounded_to_bf16
 from tests.golden.format_reference import Tensors, digest_of, flatten, link, place
 from tests.golden.slices_reference import Owned, Slot, encoded_again
 
@@ -50,6 +55,7 @@ class Outer:
     overlap: int = 0
     alpha: float = 0.0
     rebase: bool = False
+    averaged: Collection[str] = ()  # the names of the averaged buffers
     run: str = ""  # its id, which seeds stochastic rounding
     islands: int = 1  # the number of initial members
     slots: int = 0  # of the whole run
@@ -137,6 +143,18 @@ def delta_of(anchor: np.ndarray, send: Send) -> np.ndarray:
     return start - flatten(send.parameters)
 
 
+def buffers_in(send: Send, outer: Outer) -> list[slice]:
+    """Return the places of the averaged buffers in the flat fragment."""
+    places = []
+    offset = 0
+    for name in sorted(send.parameters, key=place):
+        here = slice(offset, offset + send.parameters[name].size)
+        if place(name)[0] in outer.averaged:
+            places.append(here)
+        offset = here.stop
+    return places
+
+
 def shares(counts: Iterable[tuple[int, int]], weight: str) -> tuple[float, ...]:
     """Return the islands' merge weights, given their (steps, tokens). The sum that normalizes them is rounded once."""
     weigh = {
@@ -150,18 +168,15 @@ def shares(counts: Iterable[tuple[int, int]], weight: str) -> tuple[float, ...]:
     return tuple(value / total for value in raw)
 
 
-def received(delta: np.ndarray, wire: Wire, seed: int, weight: float = 1.0) -> np.ndarray:
-    """Return ``weight`` times the delta as it comes off the wire. int4 computes code * (scale * weight)."""
-    if wire.name == "fp32":
-        return delta * delta.dtype.type(weight)
-    return decode(wire, encode(wire, delta, seed), delta.size, weight)
-
-
 def merge(
-    deltas: Sequence[np.ndarray], seeds: Sequence[int], weights: Sequence[float], wire: Wire
+    deltas: Sequence[np.ndarray],
+    seeds: Sequence[int],
+    weights: Sequence[float],
+    wire: Wire,
+    buffers: Sequence[slice] = (),
 ) -> np.ndarray:
     """Return the weighted mean of the deltas, added up in the order of the island ids."""
-    parts = [received(d, wire, seed, w) for d, seed, w in zip(deltas, seeds, weights, strict=True)]
+    parts = [received(d, wire, seed, w, buffers) for d, seed, w in zip(deltas, seeds, weights, strict=True)]
     return sum(parts[1:], start=parts[0])
 
 
@@ -207,6 +222,11 @@ def outer_step(
     return anchor - number(lr) * update, momentum
 
 
+def average(anchor: np.ndarray, mean: np.ndarray) -> np.ndarray:
+    """Return a buffer's new anchor, which is the islands' mean. A constant must not drift with that mean's rounding."""
+    return np.where(np.abs(mean - anchor) <= np.abs(anchor) * anchor.dtype.type(2**-18), anchor, mean)
+
+
 # ---- what an island does with the result -----------------------------------------------------------------------------
 
 
@@ -221,11 +241,17 @@ def rebase(local: np.ndarray, sent: np.ndarray, anchor: np.ndarray, alpha: float
     return mix(sent, anchor, alpha) + (local - sent)
 
 
-def apply(turn: Turn, local: np.ndarray, sent: np.ndarray, anchor: np.ndarray, outer: Outer) -> np.ndarray:
-    """Return the island's parameters after a result. A final one is not rebased, since no delta would follow it."""
-    if outer.rebase and not turn.final:
-        return rebase(local, sent, anchor, outer.alpha)
-    return mix(local, anchor, outer.alpha)
+def apply(
+    turn: Turn, local: np.ndarray, sent: np.ndarray, anchor: np.ndarray, outer: Outer, name: str = ""
+) -> np.ndarray:
+    """Return the island's tensor ``name`` after a result. A final one is not rebased, since no delta would follow it."""
+    if turn.final or not outer.rebase:
+        return mix(local, anchor, outer.alpha)
+    rebased = rebase(local, sent, anchor, outer.alpha)
+    if name in outer.averaged:
+        base = mix(sent, anchor, outer.alpha)
+        return np.clip(rebased, np.minimum(local, base), np.maximum(local, base))
+    return rebased
 
 
 # ---- a whole run -----------------------------------------------------------------------------------------------------
@@ -258,18 +284,22 @@ def sync(old: Result, slot: int, sends: Mapping[int, Send], outer: Outer) -> Res
     seeds = [noise_seed(outer.run, slot, fragment, i) for i in islands]
 
     deltas = [delta_of(old.anchor, sends[i]) for i in islands]
+    buffers = buffers_in(sends[islands[0]], outer)
+    for delta, i in zip(deltas, islands, strict=True):
+        for here in buffers:  # they travel as values
+            delta[here] = flatten(sends[i].parameters)[here]
     residuals = dict(old.residuals)
     if outer.feedback:  # add what the codec lost last time, and keep what it loses now
         for k, i in enumerate(islands):
             deltas[k] = deltas[k] + residuals.get(i, 0)
-            residuals[i] = deltas[k] - received(deltas[k], outer.wire, seeds[k])
+            residuals[i] = deltas[k] - received(deltas[k], outer.wire, seeds[k], buffers=buffers)
 
     weights = shares([(sends[i].steps, sends[i].tokens) for i in islands], outer.weight)
-    delta = merge(deltas, seeds, weights, outer.wire)
+    delta = merge(deltas, seeds, weights, outer.wire, buffers)
     owned = old.owned
     where = Slot(outer.run, slot, fragment, outer.fragments, outer.islands, members, outer.hub)
     if where.has_owners:  # a hub, or each of more than four islands, encodes what it has merged
-        delta, owned = encoded_again(outer.wire, delta, where, owned, outer.feedback)
+        delta, owned = encoded_again(outer.wire, delta, where, owned, outer.feedback, buffers)
 
     done = share_done(outer, slot, old.merged_tokens)
     lr = scheduled_lr(outer, done)
@@ -277,6 +307,10 @@ def sync(old: Result, slot: int, sends: Mapping[int, Send], outer: Outer) -> Res
     if outer.adaptive:
         lr, mu = adapt(outer, lr, weights, done)
     anchor, momentum = outer_step(old.anchor, old.momentum, delta, lr, mu, outer.nesterov)
+    for here in buffers:
+        anchor[here] = average(old.anchor[here], delta[here])
+        if momentum is not None:
+            momentum[here] = 0
 
     digest = digest_of(anchor)
     tokens = sum(sends[i].tokens for i in islands)

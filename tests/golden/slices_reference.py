@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from tests.golden.codec_reference import CHUNK, Wire, decode, encode, noise_seed
+from tests.golden.codec_reference import CHUNK, Wire, noise_seed, received
 
 FEW = 4
 
@@ -71,13 +71,16 @@ def owners_of(members: Sequence[int], count: int) -> list[int]:
 
 
 def encoded_again(
-    wire: Wire, merged: np.ndarray, slot: Slot, owned: Owned, feedback: bool
+    wire: Wire, merged: np.ndarray, slot: Slot, owned: Owned, feedback: bool, buffers: Sequence[slice] = ()
 ) -> tuple[np.ndarray, Owned]:
     """What everybody takes for the merged delta, and the owners' residuals from then on (none without feedback)."""
     if wire.name == "fp32":
         return merged, {}
     result, after = np.empty_like(merged), {}
     owners = slot.owners()
+    assert not buffers or (len(owners) == 1 and not feedback), (
+        "buffers would split the slices and their residuals"
+    )
     ranges = cut(merged.size, unit_of(wire), len(owners))
     for (start, stop), owner in zip(ranges, owners, strict=True):
         total = merged.copy()
@@ -86,7 +89,7 @@ def encoded_again(
             total[start:stop] = merged[start:stop] + before[1]
         # Blocks are encoded each for itself, so a slice is what it would be in the whole.
         seed = noise_seed(slot.run, slot.number, slot.fragments + slot.fragment, owner)
-        taken = decode(wire, encode(wire, total, seed), total.size)[start:stop]
+        taken = received(total, wire, seed, buffers=buffers)[start:stop]
         result[start:stop] = taken
         if feedback and stop > start:
             after[start, stop] = (owner, total[start:stop] - taken)

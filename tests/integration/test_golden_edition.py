@@ -13,7 +13,7 @@ import pytest
 from tests.golden.compare import Mismatch, check_run, last_checkpoint, read_send
 from tests.golden.gloo_run import GlooRun, run_gloo
 from tests.golden.hub_run import HubRun
-from tests.golden.island import Edition2, Plan, make_model, paces, slots_of
+from tests.golden.island import BUFFERS, Edition2, Plan, make_model, paces, slots_of
 from tests.golden.reference import Result, schedule
 from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.mutations import Fault, plant
@@ -43,6 +43,7 @@ class Run:
     dtype: str = "float32"
     width: int = 12
     ranks: int = 1
+    averaged: tuple[str, ...] = ()
 
     @property
     def plans(self) -> list[Plan]:
@@ -54,7 +55,15 @@ class Run:
 
     def check(self, transport: str, folder: Path, environments: dict | None = None) -> list[Result]:
         """Train below ``folder``. Raises Mismatch unless all anchors and local parameters are the reference's."""
-        case = Edition2(transport, (SYNC_EVERY, STEPS), self.fragments, self.overlap, self.alpha, self.budget)
+        case = Edition2(
+            transport,
+            (SYNC_EVERY, STEPS),
+            self.fragments,
+            self.overlap,
+            self.alpha,
+            self.budget,
+            self.averaged,
+        )
         plans = self.plans
         count = len(plans)
         ranks = [1] * (count - 1) + [self.ranks]
@@ -120,6 +129,9 @@ RUNS = {
     "five islands": Run(strides=(1, 1.5, 1, 3, 1)),
     "bfloat16": Run(dtype="bfloat16"),
     "a token budget": Run(budget=1200),
+    "an averaged buffer": Run(averaged=BUFFERS),
+    "an averaged buffer amid the parameters, mixed": Run(averaged=BUFFERS, fragments=1, alpha=0.25),
+    "an averaged buffer in bfloat16": Run(averaged=BUFFERS, dtype="bfloat16"),
 }
 
 
@@ -154,6 +166,7 @@ EVEN = Run(strides=(1, 1, 1))
 MIXED = replace(EVEN, alpha=0.25)
 BUDGET = replace(EVEN, budget=1200)
 PACED = Run()
+AVERAGED = replace(EVEN, averaged=BUFFERS)
 REBASE = "values.sub_(before.to(held.dtype)).add_(base)"
 FADE = "fade = min(1.0, (1 - done) / fade_ratio)"
 
@@ -166,6 +179,7 @@ FAULTS = [
     Fault("an early send is applied early", diloco, "apply_at=self.clock.due(slot) +", "apply_at=self.setup.trace.step +",
           PACED),
     Fault("a send comes too early", streaming_loop, "would_delay(step, ", "would_delay(step + 4, ", PACED),
+    Fault("a buffer is rebased like a parameter", parameters, "if shard.piece.spec.is_averaged:", "if False:", AVERAGED),
     Fault("no fade", adaptive, FADE, "fade = 1.0", EVEN),
     Fault("the fade of edition 1", adaptive, FADE, "fade = min(1.0, (1 - done) / FADE)", EVEN),
     Fault("the fade is a slot late", slots, "self._way(self.slots - 1)", "self._way(self.slots)", EVEN),

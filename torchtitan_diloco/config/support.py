@@ -84,6 +84,11 @@ FEATURES = (
         lambda m: not m.per_step,
         unused=lambda m: m.per_step,
     ),
+    Feature(
+        "[Averaged buffers](../guides/outer-step.md#buffers)",
+        "--island.buffers average",
+        lambda m: m.shared_anchor,
+    ),
     Feature("Top-k deltas", "--semi_sync.codec.wire topk", lambda m: m.shared_anchor),
     Feature(
         "[SparseLoCo](../guides/outer-step.md#sparseloco)",

@@ -21,6 +21,7 @@ from typing import Any
 
 from torchtitan_diloco.durable import Lines
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.buffers import MARK
 
 TAPE = "tape.jsonl"
 FIELDS = {
@@ -86,6 +87,11 @@ def has_guard_slots(run: str, island: int) -> bool:
 def has_bounded_leases(run: str, island: int) -> bool:
     """Return whether an island was recorded with leases that shrink near an epoch's end. Raises UserError."""
     return read_tape(run, island)[0].get("bounded_leases") is True
+
+
+def has_averaged_buffers(run: str, island: int) -> bool:
+    """Return whether an island was recorded in a run that averages buffers. Raises UserError."""
+    return next(line for line in read_tape(run, island) if line["kind"] == "start").get(MARK) is True
 
 
 def read_script(run: str) -> dict[int, list[int]]:

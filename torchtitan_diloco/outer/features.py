@@ -9,7 +9,7 @@ from typing import Annotated, Any, NamedTuple
 from msgspec import Meta, Struct
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer import adaptive, pace
+from torchtitan_diloco.outer import adaptive, buffers, pace
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED, installed
 
 
@@ -33,6 +33,7 @@ FEATURES: dict[str, Feature] = {
     ),
     "semi_sync.apply": Feature("0.5.0", lambda settings: settings.get("semi_sync.apply") == "rebase"),
     pace.SETTING: Feature("0.7.0", lambda settings: bool(settings.get(pace.SETTING))),
+    buffers.SETTING: Feature("0.9.0", lambda settings: buffers.AVERAGED_BUFFERS in settings),
 }
 """Name -> feature. The name is sent, stored and shown to users, so it never changes. Prefer that of a setting."""
 

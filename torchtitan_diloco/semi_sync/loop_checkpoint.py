@@ -10,7 +10,8 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.island.resume_rules import LoopLayout
-from torchtitan_diloco.outer.fragments import fingerprint
+from torchtitan_diloco.outer import buffers
+from torchtitan_diloco.outer.fragments import averaged_names, fingerprint
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of
 from torchtitan_diloco.outer.state import agreed_in
 from torchtitan_diloco.semi_sync.budget import MergedTokens
@@ -27,6 +28,7 @@ def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], di
         "steps": loop.counters.steps,
         "tokens": loop.counters.tokens,
         "layout": fingerprint(loop.fragments),
+        **({buffers.MARK: True} if averaged_names(loop.fragments) else {}),
         "sync_every": _sync_intervals(loop),
         "founders": loop.data.founders,
         # An open slot needs no entry: its progress is still in the weights and the counters.
@@ -58,6 +60,9 @@ def restore_loop(
         is_leased=loop.data.is_leased,
         has_budget=loop.budget is not None,
     ).require_fit(description)
+    rule = buffers.AVERAGE if averaged_names(loop.fragments) else buffers.OUTER_STEP
+    if (stored := buffers.rule_of(description)) and stored != rule:
+        raise ValueError(f'its run has {buffers.SETTING} = "{stored}"; set that, or start a branch')
     _restore_own(loop, own, outer, tensors)
     if gateway:
         placeholders = [torch.empty(0, dtype=torch.float32) for _ in loop.fragments]

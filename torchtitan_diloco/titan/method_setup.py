@@ -1,6 +1,7 @@
 """Build a method's dependencies from a constructed trainer."""
 
 import json
+import logging
 import os
 from functools import cache, partial
 from pathlib import Path
@@ -14,12 +15,15 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.island import frozen
+from torchtitan_diloco.island.buffer_rule import stored_rule
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.lifecycle.walltime import was_queued
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import TOGETHER, Trace
+from torchtitan_diloco.observe.tape import has_averaged_buffers
+from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.state import agreed_in
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.methods.none import NoSync
@@ -33,7 +37,10 @@ from torchtitan_diloco.titan.lr_schedule import move_schedule
 from torchtitan_diloco.titan.monitoring import site_name
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers, check_groups, group_numbers
 from torchtitan_diloco.titan.probe import probe_logits
+from torchtitan_diloco.titan.tensors import buffer_names
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+
+logger = logging.getLogger(__name__)
 
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 """Environment variable by which a launcher names the run; without it `job.name` does."""
@@ -105,7 +112,40 @@ def _exchanged_parameters(trainer: Trainer, group: IslandGroup) -> IslandParamet
     keep = config.island.exchange_frozen or traits.per_step or traits.standalone
     if omit and not keep and config.checkpoint.enable:
         keep = group.broadcast(group.rank == 0 and frozen.were_exchanged(Path(trainer.checkpointer.folder)))
-    return IslandParameters(trainer.model_parts, group, () if keep else omit)
+    averaged = _averaged_buffers(trainer, group) if traits.has_slots else []
+    config.agreement.update(buffers.as_settings(averaged))
+    return IslandParameters(trainer.model_parts, group, () if keep else omit, averaged)
+
+
+def _averaged_buffers(trainer: Trainer, group: IslandGroup) -> list[str]:
+    """List the buffers that the run averages, and warn if it has others. Call on all ranks. Raises UserError."""
+    names = sorted({name for own in group.all_gather(buffer_names(trainer.model_parts)) for name in own})
+    if not names:
+        return []
+    config = trainer.config
+    stored = stored_rule(config) if group.rank == 0 else None
+    if _buffer_rule(config, group.broadcast(stored)) == buffers.AVERAGE:
+        return names
+    if group.rank == 0:
+        logger.warning(
+            "%s: this run applies the outer step to float buffers such as %s, which can take them to values that no "
+            "island had (docs/guides/outer-step.md#buffers)",
+            buffers.SETTING,
+            names[0],
+        )
+    return []
+
+
+def _buffer_rule(config: IslandTrainerConfig, stored: buffers.Rule | None) -> buffers.Rule:
+    """Resolve ``island.buffers``, given the rule of the island's checkpoints. Raises UserError."""
+    sync = config.semi_sync
+    if not sync.traits.shared_anchor:  # such a method computes its own deltas
+        return buffers.OUTER_STEP
+    if config.island.buffers != "auto":
+        return config.island.buffers
+    if (tape := sync.decoupled.replay) and not has_averaged_buffers(tape, config.island.id):
+        return buffers.OUTER_STEP
+    return stored or buffers.AVERAGE
 
 
 def ends_run(method: SemiSync, setup: Setup, step: int, folder: Path) -> bool:

@@ -111,6 +111,11 @@ def canonical_layout(model_parts: Iterable[nn.Module]) -> Iterator[CanonicalTens
             yield from _from_04(part, name, tensor) if V04 else [CanonicalTensor(name, name, tensor)]
 
 
+def buffer_names(model_parts: Iterable[nn.Module]) -> list[str]:
+    """List the canonical names of this rank's persistent float buffers."""
+    return [t.name for t in canonical_layout(model_parts) if not isinstance(t.source, nn.Parameter)]
+
+
 def _from_04(part: nn.Module, name: str, tensor: torch.Tensor) -> Iterator[CanonicalTensor]:
     renamed = re.sub(
         r"\bfeed_forward\.(?=router\.|routed_experts\.|shared_experts\.|expert_bias)", "moe.", name

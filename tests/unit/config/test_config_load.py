@@ -66,6 +66,7 @@ def test_the_contracted_sections_are_there() -> None:
         "island.offline_timeout_s": None,
         "island.unmerged_timeout_s": 0.0,
         "island.exchange_frozen": False,
+        "island.buffers": "auto",
         "transport.all_reduce": "gloo",
         "transport.max_rate": 0.0,
         "transport.streams": None,

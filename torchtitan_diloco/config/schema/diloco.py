@@ -98,6 +98,9 @@ class IslandConfig:
     exchange_frozen: bool = False
     """Exchange frozen parameters too, for islands that start with different weights. Must be equal on all islands. It is
     turned on automatically for a checkpoint whose run exchanged frozen parameters."""
+    buffers: Literal["auto", "average", "outer_step"] = "auto"
+    """Rule for the model's persistent float buffers: "average" them, or give them the "outer_step" of the parameters.
+    "auto" averages them in a new run, and keeps the rule of a run that has begun (docs/guides/outer-step.md#buffers)."""
     stuck_after_s: float = 300.0
     """Seconds without an inner step before the island records where it is stuck and exits for a restart. Extended for slow
     steps; suspended while waiting for peers, saving or validating. 0 = never."""

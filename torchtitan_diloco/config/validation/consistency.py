@@ -89,6 +89,7 @@ _NOT_BY_ISLAND: dict[str, str] = {
     "job.name": _OF_THE_RUN,
     "job.description": _OF_THE_RUN,
     "island.exchange_frozen": _PARAMETERS,
+    "island.buffers": _OF_THE_RUN,
     "data.shared": _OF_THE_RUN,
     "data.held_out_from": _OF_THE_RUN,
     "training.cooldown_tokens": _OF_THE_RUN,

@@ -70,6 +70,11 @@ def _broken_plugin(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
 def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (keys, message) for each setting that the method cannot apply."""
     sync = config.semi_sync
+    if config.island.buffers == "average" and not (sync.traits.shared_anchor or sync.traits.standalone):
+        yield (
+            ("island.buffers", "semi_sync.method"),
+            f'"average" is not supported with semi_sync.method = "{sync.method}"; remove it or use "diloco"',
+        )
     if config.transport.all_reduce != "gloo" and not sync.traits.per_step:
         yield (
             ("transport.all_reduce", "semi_sync.method"),

@@ -14,8 +14,10 @@ from torchtitan_diloco.exchange.hub_client.follower import HubView
 from torchtitan_diloco.exchange.transport import Heal, LineageSuperseded, Outcome, Waiting
 from torchtitan_diloco.island.data_path import Gather, completed, gathered
 from torchtitan_diloco.observe.tape import TapeWriter, has_fused_rda, has_guard_slots
+from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.amendments import Amendment, Changes
 from torchtitan_diloco.outer.data_assignment import furthest
+from torchtitan_diloco.outer.fragments import averaged_names
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.moments import new_averages
 from torchtitan_diloco.outer.outcome import Failure
@@ -133,6 +135,7 @@ class Gateway:
         self._guard_slots = not self.options.replay or has_guard_slots(self.options.replay, loop.setup.island)
         rules = {"fused_rda": is_fused, "guard_slots": self._guard_slots}
         rules["bounded_leases"] = loop.data.has_bounded_leases
+        rules[buffers.MARK] = bool(averaged_names(loop.fragments))
         self.tape.write("start", step, **{name: True for name, applies in rules.items() if applies})
         # The version for which each fragment's unsent progress would be on time.
         self._bases = [state.version for state in self.outer.states]
@@ -420,7 +423,7 @@ class Gateway:
             wire.settle(index, earlier.header.slot, committed=False, counted=not earlier.abandoned)
         values = content.delta()
         assert values.spare is not None
-        norm = guard.norm_of([values.spare])
+        norm = guard.norm_of([values.spare], self.loop.fragments[index].buffer_edges)
         steps = sent.header.steps
         if earlier and earlier.report and self.loop.setup.config.codec.error_feedback:
             # The payload includes the compression error of a delta that may yet be rejected.
