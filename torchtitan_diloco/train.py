@@ -262,6 +262,14 @@ def train(trainer_config: Any, on_built: Callable[[], None] = lambda: None) -> N
         torch.distributed.destroy_process_group()
 
 
+def _forget_trainer() -> None:
+    """Prepare the process for a second trainer."""
+    from torch.distributed.tensor.debug import _clear_sharding_prop_cache
+
+    _clear_sharding_prop_cache()  # its entries would give the new model the first trainer's mesh
+    gc.collect()  # frees the first trainer's model
+
+
 class IslandProcess:
     """What one rank does around its trainer: it holds the island's folder, records errors there, and exits."""
 
@@ -347,15 +355,13 @@ class IslandProcess:
 
     def _train(self, trainer_config: Any, folder: Path, *, follows_run: bool) -> None:
         """Train. With ``follows_run``, start once more if the run refuses the island's choice of held-out samples."""
-        from torch.distributed.tensor.debug import _clear_sharding_prop_cache
-
         from torchtitan_diloco.data.auditing.ledger import has_joined
         from torchtitan_diloco.outer.identity import HELD_OUT_FROM
         from torchtitan_diloco.titan.held_out_loader import record_placement, with_other_placement
 
         other = with_other_placement(trainer_config) if follows_run else None
         try:
-            train(trainer_config, self._on_built)
+            self._train_with_buffers_of_run(trainer_config)
             return
         except UserError as refusal:
             if other is None or HELD_OUT_FROM not in str(refusal) or has_joined(folder):
@@ -363,8 +369,24 @@ class IslandProcess:
         if self._lease is not None:
             say(f'starting again with data.held_out_from = "{other.dataloader.held_out_from}", as in the run')
             record_placement(other)
-        _clear_sharding_prop_cache()  # its entries would give the new model the first trainer's mesh
-        gc.collect()  # frees the first trainer's model
+        _forget_trainer()
+        self._train_with_buffers_of_run(other)
+
+    def _train_with_buffers_of_run(self, trainer_config: Any) -> None:
+        """Train. Start once more if the run refuses the island because it has begun without averaging its buffers."""
+        from torchtitan_diloco.island.buffer_rule import shows_outer_step, with_outer_step
+
+        assert self._resolved is not None
+        other = with_outer_step(trainer_config)
+        try:
+            train(trainer_config, self._on_built)
+            return
+        except UserError as refusal:
+            if other is None or not shows_outer_step(refusal, self._resolved.config):
+                raise
+        if self._lease is not None:
+            say(f'starting again with island.buffers = "{other.island.buffers}", as in the run')
+        _forget_trainer()
         train(other, self._on_built)
 
     def _on_built(self) -> None:
