@@ -63,7 +63,9 @@ class Sites:
 
     def train(self, island: int, flags: str = "", **options) -> HandStarted:
         """Start an island, and wait until this job has contributed to six slots."""
-        site = self.start(island, flags, **options)
+        return self.merged(self.start(island, flags, **options), island)
+
+    def merged(self, site: HandStarted, island: int) -> HandStarted:
         earlier = len(site.events(island, "round"))
 
         def is_merged() -> bool:
@@ -148,6 +150,17 @@ def test_a_run_of_0_8_0_keeps_its_rule_after_a_resume_and_at_a_new_site(
     assert WARNING in new.output and RESTART in new.output
     assert not is_marked(resumed, 0) and not is_marked(new, 1)
     assert resumed.digests(0).items() & new.digests(1).items()
+
+
+@pytest.mark.parametrize("transport", ["gloo", "hub"])
+def test_a_new_site_that_arrives_before_a_stopped_run_resumes_takes_its_rule(sites, transport):
+    sites.serve(transport)
+    stop(sites.train(0, "--island.buffers outer_step"), 0)
+    new = sites.start(1, "--island.amend")
+    new.until(lambda: "Training starts" in new.output)
+    resumed = sites.train(0)
+    sites.merged(new, 1)
+    assert RESTART in new.output and WARNING in resumed.output
 
 
 @pytest.mark.real_processes
