@@ -13,6 +13,7 @@ from torchtitan_diloco.checkpoint.model_record import (
     LONGEST_SEQUENCE,
     ModelRecord,
     recorded_settings,
+    resumed_checkpoint,
     resumed_record,
 )
 from torchtitan_diloco.config.hf_config import chosen_rope
@@ -23,7 +24,7 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
-from torchtitan_diloco.errors import Absent, Finding
+from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.outer import first_sequence
@@ -161,8 +162,10 @@ def own_code_findings(config: RunConfig) -> list[Finding]:
     """
     cpu.install()
     from torchtitan_diloco.data.reading.chat import chat_file
+    from torchtitan_diloco.island.resume_rules import require_same_model
     from torchtitan_diloco.titan.dataloader import CorpusDataLoader
     from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
+    from torchtitan_diloco.titan.identity import architecture
 
     config = deepcopy(config)
     config.model.flavor_version = _flavor_version(config)
@@ -184,6 +187,11 @@ def own_code_findings(config: RunConfig) -> list[Finding]:
         if _held_out_set(config, trainer):
             trainer.validator.dataloader = HeldOutLoader.Config()
         found += _base_findings(config, trainer)
+        if checkpoint := resumed_checkpoint(config):
+            try:
+                require_same_model(checkpoint[1].identity, architecture(spec), checkpoint[0])
+            except UserError as error:  # the function may depend on the job's environment
+                found.append(Finding.of(error).with_severity("warning"))
     return found
 
 

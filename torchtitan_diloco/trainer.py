@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torchtitan.components.checkpointer import DATALOADER
@@ -68,7 +68,7 @@ from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
 from torchtitan_diloco.titan.own_classes import overridden
-from torchtitan_diloco.titan.own_loader import FoldedData, ReadAhead, peek
+from torchtitan_diloco.titan.own_loader import FoldedData, ending_together, peek
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
 from torchtitan_diloco.titan.tensors import model_parameters
@@ -142,9 +142,6 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self._has_own_loader = bool(folded) or not partition_training_data(self)
         if folded and config.checkpoint.enable:
             self.checkpointer.states[DATALOADER] = folded
-        may_end = config.base_notes or not getattr(config.dataloader, "infinite", True)
-        has_corpus = isinstance(self.dataloader, CorpusDataLoader)
-        self._read_ahead = ReadAhead(batches_per_step(self)) if may_end and not has_corpus else None
         require_lambda_schedule(self.lr_schedulers)
         self._optimizer_changes = keep_hyperparameters(self.optimizers.optimizers)
         choose_products(self.optimizers.optimizers, config.emulate_bfloat16)
@@ -294,7 +291,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
             if not (was_complete or self.drained) and self._is_complete():
                 self.validator.validate(self.model_parts, self.step)
         self.drain.doing = "inner step"
-        return self.slow_ranks.timed(batches or super().batch_generator(data_iterable))
+        batches = self.slow_ranks.timed(batches or super().batch_generator(data_iterable))
+        may_end = self.config.base_notes or not getattr(self.config.dataloader, "infinite", True)
+        if may_end and not isinstance(self.dataloader, CorpusDataLoader):
+            return ending_together(batches, batches_per_step(self), self.group.any)
+        return batches
 
     def should_continue_training(self) -> bool:
         """Stop and save if any rank is asked to drain. TorchTitan calls this before each step."""
@@ -314,10 +315,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.drain.raise_failure()
         began = time.monotonic()
         self.trace.step = self.step
-        if self._read_ahead and self.group.any(not self._read_ahead.fill(data_iterator)):
+        try:
+            self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
+        except DataloaderExhaustedError:
             self._stop_without_data()
-        batches = self._read_ahead.before(data_iterator) if self._read_ahead else data_iterator
-        self._continue_after(self.method.inner_step(self.step, partial(self._attempt, batches)))
+            raise
         self._load_step.trained(self.step)
         self.trial.after_step(began, model_parameters(self.model_parts))
         try:
@@ -510,7 +512,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.trace.event("end", tokens=0)
         self.trace.state("done", reason)
 
-    def _stop_without_data(self) -> NoReturn:
+    def _stop_without_data(self) -> None:
         """Save the last step, and end the Slurm chain, whose next job could only repeat the data. Call on all ranks."""
         self._continue_after(self.step - 1)  # TorchTitan cancels the step, and would save nothing
         reason = "there is no more data"
@@ -519,7 +521,6 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.trace.state(
             "fatal", f"{reason} after step {self.step}; let the loader repeat, or give it more data"
         )
-        raise DataloaderExhaustedError
 
     def _stop_early(self, saved: bool = False) -> None:
         """Record the reason, leave the run and save a checkpoint unless already ``saved``. Call on all ranks."""

@@ -169,7 +169,7 @@ def _require_all(
         if stored[source].shape != shapes[name]:
             raise UserError(
                 f"{SETTING}: {source} has the shape {list(stored[source].shape)} in {folder}, and "
-                f"{list(shapes[name])} in the model; set [model] to the sizes that it was trained with"
+                f"{list(shapes[name])} in the model; give the model the sizes that it was trained with"
             )
 
 

@@ -149,6 +149,6 @@ def _require_usable(fields: Any) -> None:
     for name in (*_SIZES.values(), *optional):
         if type(fields.get(name)) is not int or fields[name] < 1:
             raise ValueError(
-                f'model_type "{fields["model_type"]}" has no positive integer {name}; choose a decoder that is laid out '
-                "like Llama, such as Gemma 3, OLMo 2, Mistral, Qwen2 or SmolLM3"
+                f'model_type "{fields["model_type"]}" has no positive integer {name}; correct that field, or choose '
+                "a decoder that is laid out like Llama, such as Gemma 3, OLMo 2, Mistral, Qwen2 or SmolLM3"
             )

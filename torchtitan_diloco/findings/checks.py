@@ -30,7 +30,7 @@ from torchtitan_diloco.data.reading.checks import (
     option_problems,
     unprepared_sources,
 )
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
 from torchtitan_diloco.hub.storage.ownership import folder_of
@@ -169,6 +169,8 @@ def software(run: Subject) -> Iterable[str]:
         try:
             run.model.build()
         except UserError as error:
+            if isinstance(error.__cause__, ImportError) and isinstance(error, Absent):
+                return [Finding.of(error).with_severity("warning")]  # the compute nodes may have it
             if (finding := Finding.of(error)).key != "model.freeze":
                 raise
             run.wrong_names.append(finding)

@@ -17,6 +17,7 @@ import msgspec
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_checkpoint
+from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.tokenizer import run_tokenizer_digest
@@ -231,6 +232,11 @@ def _checkpoint_findings(
     """Raise UserError if the island could not resume. Without ``has_hub``, also warn of what its peers compare."""
     before = msgspec.convert(record.settings, RunConfig)
     before.debug.seed = config.debug.seed  # not recorded
+    if config.model.hf_fields:
+        fields = hf_fields.identity(hf_fields.fields_of(config.model))
+        require_same_model(
+            record.identity, {f"model.{name}": value for name, value in fields.items()}, folder
+        )
     theirs = _shared_settings(before)
     mine = _shared_settings(config)
     has_loop = config.semi_sync.traits.shared_anchor and before.semi_sync.traits.shared_anchor

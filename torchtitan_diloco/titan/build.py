@@ -9,6 +9,7 @@ from torchtitan.tools import utils
 
 from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig, TrainingConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
@@ -74,12 +75,21 @@ def _as_trained(run: RunConfig, spec: Any, to_run: bool) -> Any:
         if V04:
             config = config.original
             config.model = spec.model
-            override_parts(config, ["model"])
+            _override(config, "model")
             return config.model
         config.model_spec = spec
         config.training.seq_len = run.training.seq_len
         for name in _DEGREES if to_run else ():
             setattr(config.parallelism, f"{name}_parallel_degree", 1)
         spec.model.update_from_config(config=config)
-        override_parts(config, ["model_spec"])
+        _override(config, "model_spec")
         return spec.model
+
+
+def _override(config: Any, name: str) -> None:
+    try:
+        override_parts(config, [name])
+    except ImportError as error:  # only the compute nodes may have what an override imports
+        raise Absent(
+            f"job.base: {error}; install that on this machine to check or export the model"
+        ) from error

@@ -82,6 +82,15 @@ def extended(ours: type, theirs: type) -> Any:
 
 
 @cache
+def beneath(ours: type, theirs: type) -> Any:
+    """Like `extended`, but their calls of ``super()`` reach our methods. Our config class must add no fields."""
+    config = _config_class(ours, theirs)
+    owners = (class_of(theirs), class_of(ours))
+    type(owners[0].__name__, owners, {"Config": config, "__module__": __name__, "_extends": owners})
+    return config
+
+
+@cache
 def _extended(ours: type, theirs: type) -> type:
     if issubclass(ours, theirs):
         return ours

@@ -2,7 +2,6 @@
 
 import logging
 import pickle
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
@@ -100,26 +99,17 @@ def _key(number: int) -> str:
     return f"dp_rank_{number}"
 
 
-class ReadAhead:
-    """Draws a step's batches before the step, so that the ranks can agree that one rank's loader has ended.
-
-    Within the step, the other ranks would wait for that rank in a collective.
-    """
-
-    def __init__(self, count: int) -> None:
-        self._count = count
-        self._batches: deque[Any] = deque()
-
-    def fill(self, batches: Iterator[Any]) -> bool:
-        """Draw the next step's batches, and return whether there were enough."""
+def ending_together(
+    batches: Iterator[Any], per_step: int, on_any_rank: Callable[[bool], bool]
+) -> Iterator[Any]:
+    """Yield the batches until a rank has too few for a step. Otherwise the others would wait for that rank in the step."""
+    while True:
+        drawn = []
         with suppress(DataloaderExhaustedError):
-            self._batches.extend(islice(batches, self._count - len(self._batches)))
-        return len(self._batches) == self._count
-
-    def before(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Yield the batches that were drawn, and then the others. A step that is repeated needs more."""
-        while True:
-            yield self._batches.popleft() if self._batches else next(batches)
+            drawn = list(islice(batches, per_step))
+        if on_any_rank(len(drawn) < per_step):
+            raise DataloaderExhaustedError
+        yield from drawn
 
 
 def peek(open_batches: Callable[[], Iterator[Any]], seq_len: int) -> tuple[Iterator[Any], str]:

@@ -87,6 +87,12 @@ def test_a_run_from_scratch_resumes_and_transformers_loads_its_export(family, ca
     train_island(*flags, "--training.steps=2")
     assert len(train_island(*flags)["logged"]) == 2
     original = json.loads(Path("model/config.json").read_text())
+    Path("model/config.json").write_text(json.dumps(original | {"rms_norm_eps": 0.5}))
+    cli.dispatch(["validate", "run.toml", *flags])
+    assert "holds another model: model.rms_norm_eps" in "".join(capsys.readouterr())
+    Path("model/config.json").write_text(json.dumps(original))
+    cli.dispatch(["validate", "run.toml", *flags])
+    assert "holds another model" not in "".join(capsys.readouterr())
     shutil.copytree("model", "moved")
     Path("model/config.json").unlink()  # the checkpoint has all that an export needs
     assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
@@ -151,7 +157,7 @@ def test_another_family_is_accepted_if_its_logits_agree(family):
     [
         ("gemma2", {"head_dim": 16}, ""),
         ("granite", {"logits_scaling": 8.0}, "its logits differ"),
-        ("gpt_neox", {}, "TorchTitan's backend fails on it"),
+        ("gpt_neox", {}, "building and running it fails"),
     ],
 )
 def test_a_family_that_the_backend_computes_differently_is_refused(family, fields, reason, capsys):

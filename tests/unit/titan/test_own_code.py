@@ -226,7 +226,8 @@ def test_an_override_that_only_compute_nodes_can_import_stops_no_command(use, ca
     Path("gpu_kernels.py").write_text("import a_package_for_gpus\n")
     monkeypatch.syspath_prepend(".")
     use(lambda config: config.override.imports.append("gpu_kernels.fast"))
-    assert validate(capsys)[0] == 0
+    code, text = validate(capsys)
+    assert code == 0, text[-1000:]
     assert island_config().override.imports == ["gpu_kernels.fast"]
 
 
@@ -255,7 +256,8 @@ def test_validate_turns_off_cuda_graphs_as_the_trainer_does(use, capsys):
         return config
 
     use(with_graphs)
-    assert validate(capsys, "--parallelism.expert_parallel_degree=2", "--slurm.gpus_per_node=2")[0] == 0
+    code, text = validate(capsys, "--parallelism.expert_parallel_degree=2")
+    assert code == 0, text[-1000:]
 
 
 def test_the_file_changes_only_what_it_names(use):
@@ -494,6 +496,14 @@ def test_eval_scores_the_trained_model_and_no_export_declares_another(use, chang
     if name:
         assert code == 2 and f"{name}; give --format safetensors" in capsys.readouterr().err
     assert Path("model/config.json").exists() == (not name)
+
+
+def test_validate_warns_of_a_model_that_the_checkpoint_does_not_have(use, capsys):
+    use()
+    train_island()
+    assert "holds another model" not in validate(capsys)[1]
+    use(with_other_eps)
+    assert "holds another model: model.norm_eps" in validate(capsys)[1]
 
 
 def test_an_own_tokenizer_is_never_exported_or_scored_as_another(use, capsys):

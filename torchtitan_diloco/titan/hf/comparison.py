@@ -26,7 +26,8 @@ def require_same_logits(fields: dict[str, Any]) -> None:
     """Raise UserError unless the backend computes the logits of ``transformers`` for this config.json."""
     if reason := _difference(json.dumps(fields)):
         raise UserError(
-            f'model.hf_config: "{fields["model_type"]}" cannot be trained here, because {reason}; choose another model'
+            f'model.hf_config: "{fields["model_type"]}" cannot be trained here, because {reason}; '
+            "correct its config.json, or choose another model"
         )
 
 
@@ -41,7 +42,7 @@ def _difference(text: str) -> str:
         try:
             return _compare(shrunk(fields))
         except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
-            return f"TorchTitan's backend fails on it ({type(error).__name__}: {' '.join(str(error).split())[:200]})"
+            return f"building and running it fails ({type(error).__name__}: {' '.join(str(error).split())[:200]})"
 
 
 def shrunk(fields: dict[str, Any]) -> dict[str, Any]:

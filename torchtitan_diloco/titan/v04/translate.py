@@ -17,7 +17,7 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
-from torchtitan_diloco.titan.own_classes import class_of, extended, is_own, overridden
+from torchtitan_diloco.titan.own_classes import beneath, class_of, is_own, overridden
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers, container_options
 from torchtitan_diloco.titan.sections import (
     adam_arguments,
@@ -124,7 +124,7 @@ def fill_fields(
     fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
     update = optim.Optim.Config
     if own and "_update" in overridden(class_of(own.optim)):  # ours replaces the update, so it goes beneath
-        update = extended(type(own.optim), update)
+        update = beneath(update, type(own.optim))
     fill("optim", update, t, optimizer=given.pop("optimizer"), lr_scheduler=given.pop("lr_scheduler"))
     if "dataloader" not in given:
         given["dataloader"] = _loader(c, t, base and base.dataloader, keep=not t.dataset)

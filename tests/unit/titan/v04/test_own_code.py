@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -240,4 +241,4 @@ def test_an_own_update_calls_ours_which_has_no_assertion_on_the_device(monkeypat
     team_project.register(monkeypatch, function)
     monkeypatch.setattr(torch, "_assert_async", lambda *_: CALLS.append("assertion"))
     train_island()
-    assert CALLS.count("mine") == 4 and "assertion" not in CALLS
+    assert CALLS.count("mine") == 4 and ("mine", "assertion") not in pairwise(CALLS)
