@@ -124,7 +124,8 @@ def fill_fields(
     fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
     update = optim.Optim.Config
     if own and "_update" in overridden(class_of(own.optim)):  # ours replaces the update, so it goes beneath
-        update = beneath(update, type(own.optim))
+        theirs: Any = type(own.optim)
+        update = beneath(update, theirs)
     fill("optim", update, t, optimizer=given.pop("optimizer"), lr_scheduler=given.pop("lr_scheduler"))
     if "dataloader" not in given:
         given["dataloader"] = _loader(c, t, base and base.dataloader, keep=not t.dataset)
