@@ -178,9 +178,9 @@ def test_an_island_saves_if_the_loader_of_one_rank_ends(project):
 
 def test_torchtitans_entry_point_trains_the_one_added_function(project):
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "-m", "torchtitan.train"]
-    flags = (
-        "--module sums --config diloco --semi_sync.num_islands 1 --transport.kind memory --training.steps 10"
-    )
+    file = project / "sums.toml"
+    file.write_text(file.read_text().replace("num_islands = 2", "num_islands = 1\nkeep_pace = false"))
+    flags = "--module sums --config diloco --transport.kind memory --training.steps 10"
     subprocess.run(
         [*torchrun, *flags.split(), "--largest_weight", "0.25"],
         env=offline(project),

@@ -39,6 +39,11 @@ def own_classes(kind: type) -> list[type]:
     return [each for each in kind.__mro__ if each not in {*stock, *bases} and each.__module__ != "builtins"]
 
 
+def stock_base(kind: type) -> type:
+    """Return the nearest of TorchTitan's classes among ``kind`` and its bases."""
+    return next(each for each in kind.__mro__ if each.__module__.startswith("torchtitan."))
+
+
 def is_own(config: Any) -> bool:
     """Return whether a config builds a class of the user's."""
     return bool(own_classes(class_of(config)))
@@ -138,7 +143,7 @@ def _in_turn(methods: list[Callable[[Any], None]]) -> Callable[[Any], None]:
 
 
 def _require_compatible(ours: type, theirs: type) -> None:
-    parent = next(each for each in ours.__mro__ if each.__module__.startswith("torchtitan."))
+    parent = stock_base(ours)
     if not issubclass(theirs, parent):
         raise UserError(
             f"job.base: islands need TorchTitan's {parent.__qualname__}; derive {theirs.__qualname__} from it"

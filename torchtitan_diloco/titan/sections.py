@@ -9,7 +9,7 @@ from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import CheckpointConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.generate_catalog import HYPERPARAMETERS
-from torchtitan_diloco.titan.own_classes import class_of, extended
+from torchtitan_diloco.titan.own_classes import class_of, extended, is_own, stock_base
 
 
 def config_class(component: type) -> Any:
@@ -29,7 +29,11 @@ def from_section(target: Any, section: Any, start: Any = None, **other: Any) -> 
 
 def kept_class(component: type, start: Any) -> Any:
     """Return the config class of ``component``, on top of the class of job.base's config ``start``. Raises UserError."""
-    return config_class(component) if start is None else extended(config_class(component), type(start))
+    ours = config_class(component)
+    # Another implementation of TorchTitan's own, such as its second checkpointer, is replaced. The notes name that.
+    if start is None or not (is_own(start) or isinstance(start, stock_base(ours))):
+        return ours
+    return extended(ours, type(start))
 
 
 def changed_keys(

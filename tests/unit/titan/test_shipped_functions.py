@@ -88,10 +88,12 @@ def test_a_function_differs_only_in_what_the_notes_name(function, tmp_path, monk
             return
     wrapped, changed = set(), set()
     compare(theirs, ours, "", wrapped, changed)
-    # Islands cannot use CUDA graphs with this backend.
-    graphs = {"training.disable_cuda_graphs", "training.disable_accelerator_graphs"}
-    assert wrapped <= WRAPPED and changed <= CHANGED | (
-        graphs if comm_backend(ours.model_spec) == "hybridep" else set()
-    )
+    degrees = (ours.parallelism.context_parallel_degree, ours.parallelism.expert_parallel_degree)
+    # Islands cannot use CUDA graphs with that backend, or with these kinds of parallelism.
+    if comm_backend(ours.model_spec) == "hybridep" or max(degrees) > 1:
+        allowed = CHANGED | {path for path in changed if re.search("(cuda|accelerator)_graph", path)}
+    else:
+        allowed = CHANGED
+    assert wrapped <= WRAPPED and changed <= allowed
     named = set(re.findall(r"[\w.]+", " ".join(ours.base_notes)))
     assert {path or "trainer" for path in wrapped | changed} <= named

@@ -63,6 +63,12 @@ MOVED = {
     "mixed_precision_reduce": "precision.reduce_dtype",
 }
 """The fields of 0.4's ``TrainingConfig`` that 0.5 has elsewhere in the trainer's config."""
+GRAPH_OPTIONS = (
+    ("accelerator_graph_per_microbatch_group", "enable_accelerator_graph")
+    if V05
+    else ("cuda_graph_per_microbatch_group", "enable_cuda_graph")
+)
+"""The fields that TorchTitan refuses if CUDA graphs are off."""
 _TRACE = {
     "save_traces_folder": "save_folder",
     "profile_freq": "freq",

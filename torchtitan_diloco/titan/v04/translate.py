@@ -59,6 +59,8 @@ def fill_fields(
             start = getattr(own and own.optim if name in ("optimizer", "lr_scheduler") else own, name, None)
             with refused_by_torchtitan(name):
                 other |= differences.moved_fields(name, c, own)
+                if t.disable_cuda_graphs:
+                    other |= {key: False for key in differences.GRAPH_OPTIONS if getattr(start, key, False)}
                 given[name] = from_section(kept_class(component, start), section, start, **other)
 
     rows = p.pipeline_parallel_microbatch_size if p.pipeline_parallel_degree > 1 else t.local_batch_size
