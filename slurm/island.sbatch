@@ -37,6 +37,18 @@ folder=''      # the island's folder; read from FILE if empty
 # on each use and exits with "unexpected EOF" if a signal arrives meanwhile.
 shopt -s lastpipe
 
+# The user's profile may set defaults that hide jobs from squeue and scancel, or make scancel ask for confirmation.
+unset "${!SQUEUE_@}" "${!SCANCEL_@}" "${!SCONTROL_@}"
+
+# query FORMAT OPTION...: print squeue's rows, also for a hidden partition. The prefix tells them from a site's banner.
+query() {
+    local line
+    SLURM_TIME_FORMAT=%s squeue --all -h "${@:2}" -o "row:$1" | while IFS= read -r line; do
+        [[ $line != row:* ]] || printf '%s\n' "${line#row:}"
+    done
+    return "${PIPESTATUS[0]}"
+}
+
 log() { printf '%(%F %T)T island %s, job %s: %s\n' -1 "$island" "$SLURM_JOB_ID" "$*" >&2; }
 
 # wait_for PID NOTIFY: after a warning, call NOTIFY repeatedly, because a starting process has no handler yet.
@@ -182,19 +194,24 @@ check_lease_holder() {
     local answer
     export TORCHTITAN_DILOCO_OVER=''
     [ $# != 0 ] || return 0
-    squeue -h -t RUNNING,SUSPENDED -j "$1" -o %A 2>&1 | read -r -d '' answer
-    case $answer in
-        # The job is not running, is this job, or has been purged from Slurm's records.
-        '' | "$SLURM_JOB_ID" | *'Invalid job id'*) TORCHTITAN_DILOCO_OVER=$2 ;;
-    esac
+    # An error is read only after a failure, because stderr may hold a banner too.
+    if query %A -t RUNNING,SUSPENDED -j "$1" 2>/dev/null | read -r answer; ((PIPESTATUS[0])); then
+        query %A -t RUNNING,SUSPENDED -j "$1" 2>&1 | read -r -d '' answer
+        [[ $answer == *'Invalid job id'* ]] || return 0 # then Slurm has purged the job from its records
+    elif [[ -n $answer && $answer != "$SLURM_JOB_ID" ]]; then
+        return 0
+    fi
+    TORCHTITAN_DILOCO_OVER=$2
 }
 
 # watch_batch_host NODE: end the job from that node if this one dies. With --no-kill, Slurm would leave it idle until its limit.
 watch_batch_host() {
+    local definition
     [ -z "$watcher" ] || kill "$watcher" 2>/dev/null
+    declare -f query | read -r -d '' definition
     # shellcheck disable=SC2016 # expanded on the other node
-    "${small_step[@]}" --nodelist="$1" bash -c 'while sleep 20; do
-        left=$(squeue -h -t RUNNING -j "$SLURM_JOB_ID" -o %N) && left=$(scontrol show hostnames "${left:-$0}") || continue
+    "${small_step[@]}" --nodelist="$1" bash -c "$definition"'; while sleep 20; do
+        left=$(query %N -t RUNNING -j "$SLURM_JOB_ID") && left=$(scontrol show hostnames "${left:-$0}") || continue
         grep -qxF "$0" <<<"$left" || { [ -n "$1" ] && scontrol requeue "$SLURM_JOB_ID"; } || scancel "$SLURM_JOB_ID"
     done &>/dev/null' "$SLURMD_NODENAME" "$requeue" &>/dev/null &
     watcher=$!
@@ -206,7 +223,7 @@ watch_batch_host() {
 find_successors() {
     local job dependency
     successors=()
-    squeue -h -t PENDING -u "$SLURM_JOB_USER" -n "$SLURM_JOB_NAME" -o '%A %E' 2>/dev/null | while read -r job dependency; do
+    query '%A %E' -t PENDING -u "$UID" -n "$SLURM_JOB_NAME" 2>/dev/null | while read -r job dependency; do
         [[ $dependency != *singleton* ]] || successors+=("$job")
     done
     return "${PIPESTATUS[0]}"
@@ -229,7 +246,7 @@ update_job() {
     local change excluded changes=()
     for change in "${@:2}"; do
         if [[ $change == ExcNodeList=* ]]; then
-            squeue -h -j "$1" -o %x | read -r excluded || continue
+            query %x -j "$1" | read -r excluded || continue
             [[ $excluded == '' || $excluded == '(null)' ]] || change+=,$excluded
         fi
         changes+=("$change")
@@ -306,7 +323,7 @@ wait_for_files() {
 # Set `commands` to the supervisor's answer. Fails if it gives none.
 ask_supervisor() {
     local end='' allocation=''
-    SLURM_TIME_FORMAT=%s squeue -h -t RUNNING -j "$SLURM_JOB_ID" -o '%e %N' 2>/dev/null | tail -n 1 | read -r end allocation
+    query '%e %N' -t RUNNING -j "$SLURM_JOB_ID" 2>/dev/null | read -r end allocation
     scontrol show hostnames "${allocation:-$SLURM_JOB_NODELIST}" | read -r -d '' nodes
     [ -n "$nodes" ] || { log "error: scontrol lists no node for SLURM_JOB_NODELIST=$SLURM_JOB_NODELIST"; exit 2; }
     echo "$nodes" | wc -l | read -r DILOCO_JOB_NODES
@@ -360,7 +377,7 @@ the profile's setup, or give a default as \${NAME:-default}"
 [ "$PWD" != /tmp ] || [ -d "${SLURM_SUBMIT_DIR:-/}" ] || wait_for_files "there is no $SLURM_SUBMIT_DIR" # Slurm goes to /tmp then
 
 # An island without a checkpoint repeats a finished run only if its job was submitted after the end. A container lacks squeue.
-SLURM_TIME_FORMAT=%s squeue -h -j "$SLURM_JOB_ID" -o '%V %S' 2>/dev/null | tail -n 1 | read -r TORCHTITAN_DILOCO_QUEUED
+query '%V %S' -j "$SLURM_JOB_ID" 2>/dev/null | read -r TORCHTITAN_DILOCO_QUEUED
 export TORCHTITAN_DILOCO_QUEUED DILOCO_JOB_NODES=${SLURM_JOB_NUM_NODES:-0}
 trap record_job EXIT
 

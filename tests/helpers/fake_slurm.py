@@ -39,9 +39,12 @@ COMMANDS = {
     "scontrol": """[ "$1 $2" != "show hostnames" ] || printf "${HOSTS-n7\\nn8}"
 if [ "$1" = requeue ]; then [ -z "${NO_REQUEUE:-}" ] || exit 1; kill -TERM $PPID; fi""",
     "squeue": """
+echo "Welcome to trial"; echo "Your quota is nearly full" >&2
 [ -z "${NO_QUEUE:-}" ] || exit 1
+[[ ${RUNS:-} != *error* ]] || { echo "$RUNS" >&2; exit 1; }
+format=${*: -1}
 case "$*" in *%E*) printf '40124 singleton(unfulfilled)\\n40130 (null)\\n';; *%A) echo "${RUNS:-}";;
-    *%x) echo "${EXCLUDED:-}";; *) echo "${END:-}";; esac""",
+    *%x) echo "${EXCLUDED:-}";; *) echo "${END:-}";; esac | sed "s/^/${format%%\\%*}/\"""",
     "scancel": "",
     "sleep": 'exec /bin/sleep "0.0$1"',
     "getent": """case $2 in n7*) echo "${N7:-10.0.0.7}  STREAM";; n8*) echo "10.0.0.8  STREAM";; *) exit 2;; esac""",

@@ -204,11 +204,12 @@ def _job(options: Selftest, site: str, config: RunConfig, overrides: Sequence[st
 
 def _run_job(options: Selftest, script: str, folder: Path) -> dict[str, Any]:
     _create(folder)
-    number = client.submit(script)
+    job = client.submit_visible(script)
     print(
-        f"waiting for job {number}; after Ctrl-C it continues, and writes to {folder / LOG}", file=sys.stderr
+        f"waiting for job {job.number}; after Ctrl-C it continues, and writes to {folder / LOG}",
+        file=sys.stderr,
     )
-    report = wait_for_report(number, folder)
+    report = wait_for_report(job.number, folder, job.cluster)
     _show_setup(options, report["versions"], report.get("settings", {}))
     for check in report["checks"]:
         _show_check(options, check)

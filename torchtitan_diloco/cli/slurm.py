@@ -28,12 +28,13 @@ from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.observe.summary.stored import by_island
 from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
 from torchtitan_diloco.sites.network import broken_at, broken_transport, config_at, kind_at, sites_of
-from torchtitan_diloco.slurm import client
+from torchtitan_diloco.slurm import client, finding
 from torchtitan_diloco.slurm.chain import Chain
-from torchtitan_diloco.slurm.job import Job, job_name
+from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, DRAINED
 from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice, min_nodes_problem
 from torchtitan_diloco.slurm.script import script_of, script_paths
+from torchtitan_diloco.slurm.stopping import stop_island
 
 DRAIN = "USR2"
 """Signal that makes a batch script save, exit and block the island's later jobs."""
@@ -232,6 +233,7 @@ def why_finished(config: RunConfig, folder: Path) -> str:
 def start(job: Job, script: str, options: Submit) -> None:
     """Make the island's chain match the script, and print what has changed. Raises UserError."""
     chain = Chain(job, script, partial(print, flush=True), warn)
+    chain.require_only_chain(options.file)
     if options.add:
         chain.require_not_stopped()
     chain.await_ending()
@@ -255,35 +257,48 @@ def of_run(command: Status | Drain | Cancel) -> None:
         )
     places = (here, Path("outputs") / command.run)
     folder = next((place for place in places if any(place.glob("island-*"))), places[0])
-    prefix = job_name(folder, "")
-    jobs: dict[int, list[client.Queued]] = {island: [] for island, _ in by_island(folder)}
-    for job in client.queued():
-        if job.name.startswith(prefix) and job.name.removeprefix(prefix).isdigit():
-            jobs.setdefault(int(job.name.removeprefix(prefix)), []).append(job)
-    if not jobs:
+    elsewhere = finding.other_folders(here, given) if given.is_file() else []
+    found = {run: islands_of(run) for run in (folder, *(each / here for each in elsewhere))}
+    known = sorted({island for islands in found.values() for island in islands})
+    if not known:
         raise UserError(
             f"RUN {command.run}: no job or folder of this run was found; give the folder of the run"
         )
-    if command.island not in (None, *jobs):
-        known = ", ".join(map(str, sorted(jobs)))
-        raise UserError(f"--island {command.island}: this run has only islands {known} here")
-    for island in sorted(jobs):
-        if command.island not in (None, island):
-            continue
-        waiting = [job for job in jobs[island] if job.state == "PENDING"]
-        running = [job for job in jobs[island] if job.state != "PENDING"]
-        if isinstance(command, Status):
-            show(island, folder / f"island-{island}", jobs[island])
-            continue
-        client.cancel(waiting)  # first, or the next one would start
-        if isinstance(command, Drain):
-            if running:
-                stop(folder / f"island-{island}", running)
-            client.signal_script(running, DRAIN)
-        else:
-            client.cancel(running)
-        ended = "signalled to drain" if isinstance(command, Drain) else "cancelled"
-        print(f"island {island}: {len(running)} running {ended}, {len(waiting)} waiting cancelled")
+    if command.island not in (None, *known):
+        raise UserError(
+            f"--island {command.island}: this run has only islands {', '.join(map(str, known))} here"
+        )
+    for run, islands in found.items():
+        if elsewhere and islands:
+            print(f"in {run.resolve()}:")
+        for island, jobs in sorted(islands.items()):
+            if command.island in (None, island):
+                of_island(command, run, island, jobs)
+
+
+def islands_of(run: Path) -> dict[int, list[client.Queued]]:
+    """Return the jobs of each island that has a job or a folder."""
+    return {island: [] for island, _ in by_island(run)} | finding.by_island(run, finding.jobs_near(run))
+
+
+def of_island(
+    command: Status | Drain | Cancel, run: Path, island: int, jobs: Sequence[client.Queued]
+) -> None:
+    """Show, drain or cancel the jobs of one island."""
+    folder = run / f"island-{island}"
+    if isinstance(command, Status):
+        show(island, folder, jobs)
+        return
+    is_drain = isinstance(command, Drain)
+    running, waiting = stop_island(run, island, jobs, partial(drain, folder) if is_drain else client.cancel)
+    ended = "signalled to drain" if is_drain else "cancelled"
+    print(f"island {island}: {running} running {ended}, {waiting} waiting cancelled")
+
+
+def drain(folder: Path, running: Sequence[client.Queued]) -> None:
+    """Tell the running jobs of the island in ``folder`` to save and exit."""
+    stop(folder, running)
+    client.signal_script(running, DRAIN)
 
 
 def stop(folder: Path, jobs: Sequence[client.Queued] = ()) -> None:

@@ -52,10 +52,10 @@ def script_of(
     return "\n".join(lines) + "\n"
 
 
-def wait_for_report(number: int, folder: Path) -> dict[str, Any]:
+def wait_for_report(number: int, folder: Path, cluster: str = "") -> dict[str, Any]:
     """Wait until the job has left the queue. A job that wrote no report counts as a failed check."""
     began, pause_s = time.monotonic(), 1.0
-    while any(job.number == number for job in client.queued()):
+    while any(job.number == number for job in client.queued(cluster)):
         time.sleep(pause_s)
         pause_s = min(1.2 * pause_s, LONGEST_POLL_S)
     if (folder / REPORT).exists():

@@ -1,13 +1,18 @@
 """Make an island's jobs in the queue match its script."""
 
 import re
+import shlex
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
+from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.parsing.toml_changes import changed_keys
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.slurm import client
+from torchtitan_diloco.slurm import client, trial
 from torchtitan_diloco.slurm.client import Queued
+from torchtitan_diloco.slurm.finding import by_island, jobs_near, note_clusters, other_folders
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.queued_scripts import (
@@ -23,6 +28,7 @@ from torchtitan_diloco.slurm.queued_scripts import (
     options,
     read_text,
     spares_successors,
+    updates,
 )
 
 POLL_S = 5
@@ -34,6 +40,8 @@ SUBMIT_LIMIT = re.compile(r"(Max|Grp)SubmitJob")
 """Slurm's reasons to refuse a job because too many are queued."""
 LENGTH = frozenset({"training.steps", "training.tokens", "training.cooldown_tokens", COMMAND_LINE})
 """The changes that may let the run go on after a running job has finished it."""
+CHECKED_IN_PLACE = frozenset({"--time", "--exclude"})
+"""The options that may change without a trial job, because `scontrol update` refuses a walltime beyond the limit."""
 SOON = "StartTime=now+3minutes"
 """A node refuses a requeued job for as long as its earlier credential lives, which is two minutes by default."""
 
@@ -54,6 +62,8 @@ class Chain:
         self._script = script
         self._say = say
         self._warn = warn
+        self._run = run_folder(job.config)
+        self._cluster = client.cluster_of(script)
         self._logs = self.folder / "logs"
         self._stop = self.folder / "stop"
 
@@ -75,6 +85,23 @@ class Chain:
         if self._stop.exists() and (jobs := self.jobs()):
             raise self._still_stopping(jobs)
 
+    def require_only_chain(self, file: Path) -> None:
+        """Refuse a second chain if the island has one that was submitted from another folder. ``file`` is the run's."""
+        island = self._job.config.island.id
+        for folder in other_folders(self._run, file, self._script):
+            theirs = folder / self._run
+            if not (jobs := by_island(theirs, jobs_near(theirs, self._cluster)).get(island)):
+                continue
+            found = f"{self.title} has jobs ({_numbers(jobs)}) that were submitted in {folder}, and train in {theirs}"
+            drain = f"`slurm drain {shlex.quote(str(theirs))} --island {island}`"
+            if not self.jobs():
+                raise UserError(
+                    f"{found}; submit in that folder, or end them with {drain}, or give a second run another job.name"
+                )
+            self._warn(
+                f"{found}; an island needs one chain, so end either that one, with {drain}, or this one"
+            )
+
     def keep(self, jobs: Sequence[Queued]) -> None:
         """Leave the queue as it is, and warn if the edits of the file will not reach it."""
         self._prepare_folder(jobs, stale=())
@@ -87,16 +114,73 @@ class Chain:
     def match(self, length: int, *, extend: bool) -> None:
         """Give every pending job the script, and fill the chain up to ``length`` jobs, or ``extend`` it by so many."""
         jobs = [job for job in self.jobs() if job.state != "COMPLETING"]
+        wanted = len(jobs) + length if extend else max(len(jobs), length)
+        doubt = self._try_new_options(jobs)
+        jobs = [job for job in self.jobs() if job.state != "COMPLETING"]
         self._prepare_folder(jobs, stale=("stop",) if jobs else ("stop", "starts", "python-failures"))
         outdated = self._update(jobs)
-        missing = length if extend else max(0, length - len(jobs))
+        if outdated and doubt:
+            raise self._unknown_outcome(doubt)
+        missing = max(0, wanted - len(jobs))
         if outdated or missing:
             self._submit(len(outdated) + missing, outdated, is_needed=extend or bool(outdated) or not jobs)
         else:
             self._say(f"{self.title} has jobs already ({_numbers(jobs)}); nothing was submitted")
 
     def _all_jobs(self) -> list[Queued]:
-        return [queued for queued in client.queued() if queued.name == self._job.name]
+        return [queued for queued in jobs_near(self._run, self._cluster) if queued.name == self._job.name]
+
+    def _try_new_options(self, jobs: Sequence[Queued]) -> str:
+        """Raise UserError if pending jobs would get options with which none can start. Return why that is unknown, or ""."""
+        pending = [job for job in jobs if job.state == "PENDING"]
+        scripts = filter(None, (next_script(self._logs, job) for job in pending))
+        changed = {name for old in scripts for name in changed_keys(options(old), options(self._script))}
+        doubt = self._try_out(pending[-1], is_alone=len(jobs) == 1) if changed else ""
+        if doubt and not changed <= CHECKED_IN_PLACE:
+            raise self._unknown_outcome(doubt)
+        return doubt
+
+    def _try_out(self, last: Queued, *, is_alone: bool) -> str:
+        """Call `_require_startable`, in the place of the ``last`` job if the queue is full."""
+        try:
+            return self._require_startable()
+        except client.Refused as refused:
+            if not SUBMIT_LIMIT.search(str(refused)):
+                raise
+            if is_alone:
+                return str(refused)
+        with self._room_of(last):  # it waits for another job, so it has no place to lose
+            return self._require_startable()
+
+    def _require_startable(self) -> str:
+        why = trial.reason_to_wait(self._script)
+        if trial.NEVER.fullmatch(why):
+            raise UserError(f"{self._never_starts(why)}. The queued jobs keep their settings")
+        return why if why in trial.UNDECIDED else ""
+
+    def _unknown_outcome(self, doubt: str) -> UserError:
+        return UserError(
+            f"Slurm cannot tell now whether jobs with the new options would ever start ({doubt}), so {self.title} "
+            "keeps its jobs; submit again later, or run `slurm drain` first"
+        )
+
+    def _never_starts(self, why: str) -> str:
+        return (
+            f"Slurm accepts the jobs of {self.title}, but will never start them ({why}); correct slurm.time, "
+            "slurm.nodes, slurm.partition or slurm.qos, whose limits `scontrol show partition` and `sacctmgr show qos` list"
+        )
+
+    @contextmanager
+    def _room_of(self, job: Queued) -> Iterator[None]:
+        """Cancel a pending job to make room in a full queue, and submit it again if the context fails."""
+        old = next_script(self._logs, job)
+        client.cancel_pending([job])
+        self._say(f"cancelled job {job.number} to make room, because Slurm takes no more jobs")
+        try:
+            yield
+        except UserError:
+            self._say(f"job {client.submit(old)} takes the place of job {job.number}")
+            raise
 
     def _is_ending(self, job: Queued, poll: int) -> bool:
         # A completing job may have requeued itself. Without slurm.requeue, it could not run beside a new one.
@@ -118,7 +202,9 @@ class Chain:
         was_deleted = jobs and not self._logs.is_dir()
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
-            forget_others(self._logs, self._all_jobs())
+            queued = self._all_jobs()
+            forget_others(self._logs, queued)
+            note_clusters(self.folder, [self._cluster, *(job.cluster for job in queued)])
             for name in stale:
                 (self.folder / name).unlink(missing_ok=True)
         except OSError as error:
@@ -141,12 +227,8 @@ class Chain:
         for job in jobs:
             old = next_script(self._logs, job)
             if not old:
-                self._warn(
-                    f"Slurm does not show the script of job {job.number}, so it may differ from the file; after an "
-                    "edit, run `slurm drain` and submit again"
-                )
-                continue
-            if job.state != "PENDING":
+                self._warn_of_unknown_script(job)
+            elif job.state != "PENDING":
                 self._update_running(job, old)
             elif old != self._script:
                 changed += changes(old, self._script)
@@ -157,6 +239,13 @@ class Chain:
             self._say(f"updated {_named(updated)}, without a change of place in the queue")
             self._end_delays(updated)
         return outdated
+
+    def _warn_of_unknown_script(self, job: Queued) -> None:
+        if any(each.number == job.number for each in self._all_jobs()):  # or it has just ended
+            self._warn(
+                f"Slurm does not show the script of job {job.number}, so it may differ from the file; after an "
+                "edit, run `slurm drain` and submit again"
+            )
 
     def _update_running(self, job: Queued, old: str) -> None:
         """Say what a running job still uses. It gets the script too, because it may requeue itself."""
@@ -176,7 +265,7 @@ class Chain:
 
     def _hand_over(self, job: Queued, old: str) -> bool:
         """Leave the script for a job's next start, and return whether the job can take it."""
-        if not (can_take(old, self._script) or self._update_walltime(job, old)):
+        if not (can_take(old, self._script) or self._update_options(job, old)):
             return False
         try:
             leave_newer(self._logs, job, self._script)
@@ -184,11 +273,10 @@ class Chain:
             raise unwritable(self._logs, error) from None
         return True
 
-    def _update_walltime(self, job: Queued, old: str) -> bool:
-        """Give a pending job the script's walltime if no other option differs. Slurm lets users only shorten it."""
-        is_only_change = job.state == "PENDING" and can_take(old, self._script, but=["--time"])
-        limits = options(self._script).get("--time")
-        return bool(is_only_change and limits and client.update(job, f"TimeLimit{limits[-1]}"))
+    def _update_options(self, job: Queued, old: str) -> bool:
+        """Give a pending job the script's sbatch options, and return whether Slurm allows that."""
+        fields = updates(old, self._script)
+        return job.state == "PENDING" and fields is not None and client.update(job, *fields)
 
     def _submit(self, count: int, outdated: Sequence[Queued], *, is_needed: bool) -> None:
         """Submit jobs in place of the ``outdated`` ones. A refusal of all is an error only if they are needed."""
@@ -215,19 +303,26 @@ class Chain:
         # A job that requeues itself has no dependency of its own, but must not run beside a drained one.
         after = ["--dependency=singleton"] if self._job.wanted.requeue and self._all_jobs() else []
         try:
-            number = client.submit(self._script, *after)
+            first = client.submit_visible(self._script, *after)
         except client.Refused as refused:
             if not (outdated and SUBMIT_LIMIT.search(str(refused))):
                 raise
-            self._cancel(outdated[-1:])  # makes room
+            with self._room_of(outdated[-1]):
+                first = client.submit_visible(self._script, *after)
             outdated = outdated[:-1]
-            number = client.submit(self._script, *after)
+        if trial.NEVER.fullmatch(first.why):
+            self._warn(self._never_starts(first.why))
+        if first.name != self._job.name:
+            self._warn(
+                f"job {first.number} is named {first.name} instead of {self._job.name}, so `slurm status`, `drain`, "
+                "`cancel` and the next `submit` will not find it; remove --job-name from slurm.directives"
+            )
         self._cancel(outdated)
-        return number
+        return first.number
 
     def _cancel(self, jobs: Sequence[Queued]) -> None:
         if jobs:
-            client.cancel(jobs[::-1])  # the last first, or each would release the next
+            client.cancel_pending(jobs)
             self._say(f"cancelled {_named(jobs)}, which Slurm cannot update")
 
 

@@ -1,21 +1,42 @@
-"""All calls to Slurm's commands."""
+"""All calls to Slurm's commands, except those of the job script.
 
-import getpass
+A site may hide partitions and print banners, a user's profile may set defaults for each command, and a job may end at any
+moment. None of that must change what a call sees or does.
+"""
+
 import os
 import re
 import subprocess
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from torchtitan_diloco.errors import Finding, UserError
 
 LONGEST_S = 120.0
 """A busy controller may take a minute to answer."""
+POLL_S = 5
+MOST_POLLS = 18
+"""A new job has a minute and a half to appear, because some sites answer squeue from a cache."""
 
 AWAY = re.compile(
     r"unable to contact slurm|timed out|zero bytes were transmitted|connection refused", re.IGNORECASE
 )
 """Messages that indicate an unreachable controller (slurm/src/common/slurm_errno.c)."""
+_ROW = re.compile(r"([0-9]+)\|(.*)\|([A-Z_]+)\|([^|]*)\|([^|]*)\|([^|]*)")
+"""A job in the output of squeue. Its name may hold any character."""
+_SUBMITTED = re.compile(r"^(?:Submitted batch job )?([0-9]+)(?:;\S+| on cluster \S+)?\s*$", re.MULTILINE)
+"""The answer of sbatch. A site's wrapper may drop --parsable."""
+_CLUSTERS = re.compile(r"^#SBATCH (?:--clusters?[= ]|-M)\s*(\S+)", re.MULTILINE)
+_DEFAULTS = ("SQUEUE_", "SCANCEL_", "SCONTROL_")
+_SUBJECTS = {
+    "timelimit": "time",
+    **dict.fromkeys(("mem-per-node", "mem-per-cpu", "mem-per-gpu"), "mem"),
+    **dict.fromkeys(("gres", "gpus-per-node", "gpus-per-socket", "gpus-per-task"), "gpus"),
+    "cpus-per-gpu": "cpus-per-task",
+    "error": "output",
+}
 
 
 class Refused(UserError):
@@ -30,6 +51,7 @@ class Queued:
         left: Remaining walltime.
         why: Reason the job is pending.
         start: Start time, or "N/A".
+        cluster: The value of ``--clusters`` under which it was found.
     """
 
     number: int
@@ -38,44 +60,90 @@ class Queued:
     left: str
     why: str
     start: str
+    cluster: str = ""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the job has nodes and has not ended. It may be suspended, or still being prepared."""
+        return self.state not in ("PENDING", "COMPLETING")
 
 
 def submit(script: str, *options: str) -> int:
     """Submit a script and return the job id. Raise UserError with Slurm's message on failure."""
-    done = _call(["sbatch", "--parsable", *options], script, for_script(script))
-    return int(done.stdout.strip().partition(";")[0])
+    printed = _call(["sbatch", "--parsable", *options], script, for_script(script)).stdout
+    if not (numbers := _SUBMITTED.findall(printed)):
+        raise UserError(
+            Finding(
+                f"sbatch printed no job id, but: {' '.join(printed.split()) or 'nothing'}",
+                "look for the job with `squeue --all --me` before you submit again",
+            )
+        )
+    return int(numbers[-1])
+
+
+def submit_visible(script: str, *options: str) -> Queued:
+    """Submit a script, and return the job as ``squeue`` shows it. Raises as `submit` does.
+
+    A job that stays invisible is cancelled, because no command could stop it later, and each would add another.
+    """
+    number = submit(script, *options)
+    cluster = cluster_of(script)
+    for _ in range(MOST_POLLS):
+        if job := find(number, cluster):
+            return job
+        time.sleep(POLL_S)
+    with suppress(Refused):
+        _call(["scancel", *_on(cluster), str(number)])
+    raise UserError(
+        Finding(
+            f"sbatch accepted job {number}, but `squeue --all --me` does not show it, so it was cancelled",
+            "if the site sends jobs to another cluster, add --clusters=NAME to slurm.directives",
+        )
+    )
 
 
 def try_out(script: str) -> str:
     """Return the start time and nodes estimated by ``sbatch --test-only``. Raises as `submit` does."""
-    return (
-        _call(["sbatch", "--test-only"], script, for_script(script)).stderr.strip().removeprefix("sbatch: ")
-    )
+    lines = _call(["sbatch", "--test-only"], script, for_script(script)).stderr.strip().splitlines()
+    estimates = [line for line in lines if " to start at " in line]
+    return "\n".join(estimates or lines).removeprefix("sbatch: ")
 
 
-def queued() -> list[Queued]:
-    """The user's jobs, oldest first."""
-    rows = _call(
-        ["squeue", "--noheader", "--user", getpass.getuser(), "--format", "%A|%j|%T|%L|%r|%S"]
-    ).stdout
-    found = [row.split("|") for row in rows.splitlines()]
-    return sorted(
-        (Queued(int(number), name, *rest) for number, name, *rest in found), key=lambda job: job.number
-    )
+def queued(cluster: str = "") -> list[Queued]:
+    """Return the user's unfinished jobs in all partitions, oldest first. ``cluster`` is a value of ``--clusters``."""
+    return _listed(cluster)
+
+
+def find(number: int, cluster: str = "") -> Queued | None:
+    """Return one of the user's jobs, even if it has just ended."""
+    return next((job for job in _listed(cluster, "--states=all") if job.number == number), None)
+
+
+def working_directory(job: Queued) -> str:
+    """Return the folder in which a job starts; "" if Slurm has forgotten the job."""
+    with suppress(Refused):
+        printed = _call(
+            ["squeue", *_on(job.cluster), "--noheader", f"--jobs={job.number}", "--format", "%A|%Z"]
+        )
+        if row := re.search(rf"^{job.number}\|(.*)", printed.stdout, re.MULTILINE):
+            return row[1]
+    return ""
 
 
 def script_of(job: Queued) -> str:
     """Return the script with which a job was submitted; "" if Slurm does not show it."""
     try:
-        return _call(["scontrol", "write", "batch_script", str(job.number), "-"]).stdout
+        printed = _call(["scontrol", *_on(job.cluster), "write", "batch_script", str(job.number), "-"]).stdout
     except Refused:
         return ""
+    begin = re.search("^#!", printed, re.MULTILINE)
+    return printed[begin.start() :] if begin else ""
 
 
-def update(job: Queued, change: str) -> bool:
+def update(job: Queued, *changes: str) -> bool:
     """Change a pending job by ``FIELD=VALUE``, and return whether Slurm allows that."""
     try:
-        _call(["scontrol", "update", f"JobId={job.number}", change])
+        _call(["scontrol", *_on(job.cluster), "update", f"JobId={job.number}", *changes])
     except Refused:
         return False
     return True
@@ -83,33 +151,89 @@ def update(job: Queued, change: str) -> bool:
 
 def cancel(jobs: Iterable[Queued]) -> None:
     """Cancel jobs. Running jobs get the site's grace period to save."""
-    if numbers := [str(job.number) for job in jobs]:
-        _call(["scancel", *numbers])
+    _scancel(jobs, [], lambda job: job.state != "COMPLETING")
+
+
+def cancel_pending(jobs: Iterable[Queued]) -> None:
+    """Cancel jobs unless they have started. The last goes first, or each would release the next."""
+    _scancel(list(jobs)[::-1], ["--state=PENDING"], lambda job: job.state == "PENDING")
 
 
 def signal_script(jobs: Iterable[Queued], signal: str) -> None:
     """Send a signal to the batch scripts alone."""
-    for job in jobs:
-        _call(["scancel", "--batch", f"--signal={signal}", str(job.number)])
+    _scancel(jobs, ["--batch", f"--signal={signal}"], lambda job: job.state == "RUNNING")
+
+
+def cluster_of(script: str, environment: Mapping[str, str] = os.environ) -> str:
+    """Return the value of ``--clusters`` with which a script is submitted; "" for the default cluster."""
+    given = _CLUSTERS.findall(script.partition("\n\n")[0])
+    return given[-1] if given else environment.get("SBATCH_CLUSTERS") or environment.get("SLURM_CLUSTERS", "")
 
 
 def for_script(script: str, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return ``environment`` without the SBATCH_* variables that would override the script's directives.
+    """Return ``environment`` without the SBATCH_* variables that would override the script's directives or break a chain.
 
     Inside a job, also drop that job's SLURM_* variables, because srun rejects some combinations of them.
     """
-    given = {
-        option.removeprefix("no-") for option in re.findall(r"^#SBATCH --([a-z-]+)", script, re.MULTILINE)
-    }
+    written = re.findall(r"^#SBATCH --([a-z-]+)", script, re.MULTILINE)
+    given = {_subject(option) for option in written} | {"wait", "array-inx"}
+    if _CLUSTERS.search(script):
+        given.add("clusters")
 
     def counts(name: str) -> bool:
         kind, _, rest = name.partition("_")
-        if kind == "SLURM" and "SLURM_JOB_ID" in environment:
-            return rest in ("CONF", "CLUSTERS")
-        option = {"TIMELIMIT": "time", "MEM_PER_NODE": "mem"}.get(rest, rest.lower().replace("_", "-"))
-        return kind != "SBATCH" or option.removeprefix("no-") not in given
+        if kind == "SBATCH" or name == "SLURM_CLUSTERS":
+            return _subject(rest.lower().replace("_", "-")) not in given
+        return kind != "SLURM" or "SLURM_JOB_ID" not in environment or rest == "CONF"
 
     return {name: value for name, value in environment.items() if counts(name)}
+
+
+def without_defaults(environment: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return ``environment`` without the variables that filter or format what squeue, scancel and scontrol see."""
+    kept = {name: value for name, value in environment.items() if not name.startswith(_DEFAULTS)}
+    return kept | {"SLURM_TIME_FORMAT": "standard"}
+
+
+def _subject(option: str) -> str:
+    """Return one name for the options and variables of sbatch that set the same thing, or exclude each other."""
+    option = option.removeprefix("no-")
+    return _SUBJECTS.get(option, option)
+
+
+def _on(cluster: str) -> list[str]:
+    return [f"--clusters={cluster}"] if cluster else []
+
+
+def _listed(cluster: str, *options: str) -> list[Queued]:
+    # The id, because $USER is another user's after `su`. Without --all, a hidden partition shows no jobs.
+    selection = [*_on(cluster), "--all", "--user", str(os.getuid()), *options]
+    printed = _call(["squeue", "--noheader", *selection, "--format", "%A|%j|%T|%L|%r|%S"]).stdout
+    jobs = []
+    for line in printed.split("\n"):
+        if cluster and line.startswith("CLUSTER: "):
+            cluster = line.removeprefix("CLUSTER: ")
+        elif row := _ROW.fullmatch(line):
+            number, name, state, left, why, start = row.groups()
+            jobs.append(Queued(int(number), name, state, left, why, start, cluster))
+    return sorted(jobs, key=lambda job: job.number)
+
+
+def _scancel(jobs: Iterable[Queued], options: Sequence[str], is_missed: Callable[[Queued], bool]) -> None:
+    """Call scancel. It fails for a job that has ended meanwhile, so that is an error only if a job ``is_missed``."""
+    numbers: dict[str, list[int]] = {}
+    for job in jobs:
+        numbers.setdefault(job.cluster, []).append(job.number)
+    for cluster, own in numbers.items():
+        try:
+            _call(["scancel", *_on(cluster), *options, *map(str, own)])
+        except Refused:
+            # The others may not have been tried, so each that is left gets a call of its own.
+            missed = [job for job in queued(cluster) if job.number in own and is_missed(job)]
+            if missed and len(own) == 1:
+                raise
+            for job in missed:
+                _scancel([job], options, is_missed)
 
 
 def _call(
@@ -119,9 +243,10 @@ def _call(
         done = subprocess.run(
             command,
             input=given,
-            env=environment,
+            env=without_defaults() if environment is None else environment,
             capture_output=True,
-            text=True,
+            encoding="utf-8",
+            errors="surrogateescape",
             timeout=LONGEST_S,
             check=False,
         )

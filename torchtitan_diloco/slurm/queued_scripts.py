@@ -29,6 +29,28 @@ EXTENDED = "extended"
 DRAIN_REASON = "drained by its user\n"
 """The text of a drained island's stop file."""
 COMMAND_LINE = "the settings on the command line"
+UPDATABLE = {
+    "--account": "Account",
+    "--comment": "Comment",
+    "--constraint": "Features",
+    "--exclude": "ExcNodeList",
+    "--mail-type": "MailType",
+    "--mail-user": "MailUser",
+    "--nice": "Nice",
+    "--nodes": "NumNodes",
+    "--partition": "Partition",
+    "--qos": "QOS",
+    "--reservation": "ReservationName",
+    "--time": "TimeLimit",
+    "--time-min": "TimeMin",
+}
+"""The options of sbatch that a user may change in a pending job, with their fields in `scontrol update`."""
+_WHEN_ABSENT = {"--exclude": "=", "--nice": "=0", "--time-min": "=0"}
+"""The values that undo an option. The others have defaults that only sbatch knows."""
+_SHORT_FORMS = ("-A", "-C", "-x", "-N", "-p", "-q", "-t")
+_PLAIN_VALUE = re.compile(r"""=[^\s'"#/\\]*""")
+"""A value that sbatch takes as it is written."""
+_RENDEZVOUS = ("transport.urls", "lighthouse.address")
 _OPTION = re.compile(r"^#SBATCH ([^=\s]+)(.*)", re.MULTILINE)
 _OVERRIDES = re.compile(r"^settings=.*", re.MULTILINE)
 _RUN_FILE = re.compile(r"""^cat >"\$config" <<'(\w+)'[^\n]*\n(.*?)\n\1$""", re.MULTILINE | re.DOTALL)
@@ -47,6 +69,33 @@ def next_script(logs: Path, job: client.Queued) -> str:
 def can_take(old: str, new: str, but: Collection[str] = ()) -> bool:
     """Return whether a job with the ``old`` script can run the ``new`` one, if Slurm updates the options ``but``."""
     return "\n".join(TAKE_NEWER) in old and set(changed_keys(options(old), options(new))) <= set(but)
+
+
+def updates(old: str, new: str) -> list[str] | None:
+    """Return the ``FIELD=VALUE`` that give a pending job the options of the ``new`` script; None if there are none."""
+    wanted = options(new)
+    # A short option may override the long one that has changed.
+    if not can_take(old, new, but=UPDATABLE) or any(name.startswith(_SHORT_FORMS) for name in wanted):
+        return None
+    fields = []
+    for name in changed_keys(options(old), wanted):
+        value = wanted.get(name, [_WHEN_ABSENT.get(name, "")])[-1]
+        if not _PLAIN_VALUE.fullmatch(value):
+            return None
+        fields += size_fields(value[1:]) if name == "--nodes" else [UPDATABLE[name] + value]
+    return fields
+
+
+def size_fields(nodes: str) -> list[str]:
+    """Return the ``FIELD=VALUE`` for a value of ``--nodes``. Slurm would otherwise keep the old maximum, tasks and CPUs."""
+    least, _, most = nodes.partition("-")
+    return [f"NumNodes={least}-{most or least}", f"NumTasks={least}", f"NumCPUs={least}"]
+
+
+def joins_same_run(one: str, other: str) -> bool:
+    """Return whether two scripts have the same command line, and name the same hub or Lighthouse."""
+    places = [[_settings(script).get(key) for key in _RENDEZVOUS] for script in (one, other)]
+    return any(places[0]) and places[0] == places[1] and _OVERRIDES.findall(one) == _OVERRIDES.findall(other)
 
 
 def spares_successors(logs: Path, job: client.Queued) -> bool:

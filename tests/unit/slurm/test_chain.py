@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.slurm import chain, client
+from torchtitan_diloco.slurm import chain, client, nodes, stopping
 
 RUN = """
 model.name = "llama3"
@@ -20,6 +20,9 @@ slurm.nodes = 1
 FOLDER = Path("outputs/run/island-0")
 OTHER_PORT = ("hub.test:1", "hub.test:2")
 TWO_NODES = ("nodes = 1", "nodes = 2")
+EXCLUSIVE = ("nodes = 1", 'nodes = 1\nslurm.directives = ["--exclusive"]')
+"""An edit that Slurm cannot apply to a queued job."""
+TRIAL = 999
 
 
 @dataclass
@@ -28,10 +31,15 @@ class Entry:
     state: str = "PENDING"
     why: str = "Dependency"
     options: tuple[str, ...] = ()
+    folder: Path = Path()
+    signals: int = 0
 
 
 class Slurm:
-    """Answers the calls of `client`. It accepts ``limit`` jobs, and none while it has a ``refusal``."""
+    """Answers the calls of `client`. It accepts ``limit`` jobs, and none while it has a ``refusal``.
+
+    It refuses to set the ``fixed`` field, and gives a trial job the reason ``verdict``.
+    """
 
     def __init__(self, capsys):
         self.jobs = {}
@@ -39,6 +47,9 @@ class Slurm:
         self.refusal = ""
         self.last = 0
         self.updates = []
+        self.fixed = "TimeLimit=9:00:00"
+        self.trial = None
+        self.verdict = "Priority"
         self._capsys = capsys
 
     def call(self, command, given="", environment=None):
@@ -48,25 +59,39 @@ class Slurm:
     def sbatch(self, words, script):
         if self.refusal or len(self.jobs) >= self.limit:
             raise client.Refused(f"sbatch failed: {self.refusal or 'QOSMaxSubmitJobPerUserLimit'}")
+        if "--job-name=diloco-trial" in script:
+            self.trial = script
+            self.jobs[TRIAL] = Entry(script, why=self.verdict)
+            return str(TRIAL)
         self.last += 1
-        self.jobs[self.last] = Entry(script, options=tuple(words))
+        self.jobs[self.last] = Entry(script, options=tuple(words), folder=Path.cwd())
         return str(self.last)
 
     def squeue(self, words, _):
+        if words[-1] == "%A|%Z":
+            return "\n".join(f"{number}|{job.folder}" for number, job in self.jobs.items())
         names = {number: re.search("--job-name=(.*)", job.script)[1] for number, job in self.jobs.items()}
         return "\n".join(f"{n}|{names[n]}|{job.state}|1:00|{job.why}|N/A" for n, job in self.jobs.items())
 
     def scontrol(self, words, _):
         if words[0] != "update":
             return self.jobs[int(words[2])].script
-        if self.refusal or words[2] == "TimeLimit=9:00:00":
+        if self.refusal or self.fixed in words:
             raise client.Refused("scontrol failed: Access/permission denied")
         self.updates.append(" ".join(words[1:]))
         return ""
 
     def scancel(self, words, _):
-        for number in () if "--batch" in words else words:
-            del self.jobs[int(number)]
+        numbers = [int(word) for word in words if word.isdigit()]
+        for number in numbers:
+            if number not in self.jobs or ("--batch" in words and self.jobs[number].state == "COMPLETING"):
+                raise client.Refused(
+                    f"scancel failed: Kill job error on job id {number}: Invalid job id specified"
+                )
+            if "--batch" in words:
+                self.jobs[number].signals += 1
+            elif "--state=PENDING" not in words or self.jobs[number].state == "PENDING":
+                del self.jobs[number]
 
     def submit(self, *options, code=0):
         assert dispatch(["slurm", "submit", "run.toml", "--site", "bare", "--chain", "3", *options]) == code
@@ -90,10 +115,11 @@ def slurm(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     Path("run.toml").write_text(RUN)
     Path("sites").mkdir()
-    Path("sites/bare.toml").write_text("gpus_per_node = 1\n")
+    Path("sites/bare.toml").write_text("gpus_per_node = 1\nexclusive = false\n")
     slurm = Slurm(capsys)
     monkeypatch.setattr(client, "_call", slurm.call)
-    monkeypatch.setattr(chain, "POLL_S", 0)
+    for module in (chain, client, stopping):
+        monkeypatch.setattr(module, "POLL_S", 0)
     slurm.submit()
     return slurm
 
@@ -138,14 +164,12 @@ def test_an_override_reaches_pending_jobs_too(slurm):
 def test_other_sbatch_options_replace_the_pending_jobs(slurm, limit):
     slurm.limit = limit
     slurm.start(1)
-    edit(*TWO_NODES)
+    edit(*EXCLUSIVE)
     said = slurm.submit("--chain", "1")
-    assert (
-        "differed in --nodes, slurm.nodes" in said
-        and "job 1 is running, and still differs in --nodes" in said
-    )
+    assert "differed in --exclusive, slurm.directives" in said
+    assert "job 1 is running, and still differs in --exclusive" in said
     assert list(slurm.jobs) == [1, 4, 5]
-    assert all("#SBATCH --nodes=2\n" in slurm.jobs[number].script for number in (4, 5))
+    assert all("#SBATCH --exclusive\n" in slurm.jobs[number].script for number in (4, 5))
 
 
 def test_the_jobs_of_an_earlier_release_are_replaced(slurm):
@@ -222,7 +246,7 @@ def test_a_stop_file_of_the_users_does_not_hold_up_the_command(slurm):
     assert "has jobs already" in slurm.submit() and not (FOLDER / "stop").exists()
 
 
-def test_a_shorter_walltime_keeps_the_jobs_and_a_longer_one_replaces_them(slurm):
+def test_another_walltime_keeps_the_jobs_unless_slurm_refuses_the_update(slurm):
     slurm.submit("--slurm.time", "5:00:00")
     numbers = list(slurm.jobs)
     slurm.start(numbers[0])
@@ -278,3 +302,149 @@ def test_a_deleted_run_folder_is_created_again(slurm, capsys, options):
     assert "is missing, so its jobs cannot start" in capsys.readouterr().out
     assert "was missing, and is created again" in slurm.submit(*options)
     assert "hub.test:1" in slurm.start(1)
+
+
+@pytest.mark.parametrize(
+    "option, fields",
+    [
+        ("--slurm.nodes=2", "NumNodes=2-2 NumTasks=2 NumCPUs=2"),
+        ("--slurm.partition=long", "Partition=long"),
+        ("--slurm.account=next", "Account=next"),
+        ("--slurm.directives=--reservation=ours", "ReservationName=ours"),
+    ],
+)
+def test_options_that_a_user_may_change_are_updated_in_place(slurm, option, fields):
+    slurm.submit(option)
+    assert list(slurm.jobs) == [1, 2, 3]
+    assert slurm.updates == [f"JobId={number} {fields}" for number in (1, 2, 3)]
+
+
+@pytest.mark.parametrize(
+    "directive", ["--nice=5 --exclusive", '--comment="a b"', "-p other", "--exclude=./file"]
+)
+def test_an_option_that_scontrol_would_misread_replaces_the_jobs(slurm, directive):
+    Path("file").write_text("n1")
+    slurm.submit(f"--slurm.directives={directive}")
+    assert list(slurm.jobs) == [4, 5, 6] and slurm.updates == []
+
+
+def test_a_faulty_node_comes_and_goes_without_a_loss_of_place(slurm):
+    nodes.note(Path("outputs/bad-nodes"), "n2", "GPU 0 has errors")
+    slurm.submit()
+    Path("outputs/bad-nodes/n2").unlink()
+    slurm.submit()
+    assert list(slurm.jobs) == [1, 2, 3]
+    assert slurm.updates[::3] == ["JobId=1 ExcNodeList=n2", "JobId=1 ExcNodeList="]
+
+
+@pytest.mark.parametrize("change", [TWO_NODES, EXCLUSIVE])
+@pytest.mark.parametrize("verdict", ["PartitionConfig", "QOSMaxWallDurationPerJobLimit", "PartitionDown"])
+def test_options_that_may_never_start_leave_the_chain(slurm, change, verdict):
+    slurm.verdict = verdict
+    edit(*change)
+    assert verdict in slurm.submit(code=2)
+    assert list(slurm.jobs) == [1, 2, 3] and slurm.updates == [] and not list(FOLDER.glob("logs/*.next"))
+    assert "--dependency" not in slurm.trial, "it would be the job's reason"
+
+
+@pytest.mark.parametrize(
+    "verdict", ["QOSMaxJobsPerUserLimit", "AssocGrpNodeLimit", "ReqNodeNotAvail, Reserved"]
+)
+def test_options_that_only_have_to_wait_are_applied(slurm, verdict):
+    slurm.verdict = verdict
+    edit(*EXCLUSIVE)
+    slurm.submit()
+    assert list(slurm.jobs) == [4, 5, 6]
+
+
+def test_a_full_queue_gets_its_last_job_back_after_a_bad_edit(slurm):
+    slurm.limit = 3
+    slurm.verdict = "PartitionNodeLimit"
+    edit(*TWO_NODES)
+    assert "job 4 takes the place of job 3" in slurm.submit(code=2)
+    assert list(slurm.jobs) == [1, 2, 4] and slurm.jobs[4].script == slurm.jobs[1].script
+
+
+def test_the_only_job_of_a_full_queue_is_not_given_up_for_a_trial(slurm):
+    slurm.jobs = {1: slurm.jobs[1]}
+    slurm.limit = 1
+    assert "cannot tell now" in slurm.submit("--chain", "1", "--slurm.nodes", "2", code=2)
+    slurm.submit("--chain", "1", "--slurm.time", "1:00:00")
+    assert list(slurm.jobs) == [1] and slurm.updates == ["JobId=1 TimeLimit=1:00:00"]
+
+
+def test_a_job_that_squeue_does_not_show_is_taken_back(slurm):
+    slurm.jobs.clear()
+    slurm.squeue = lambda *_: ""
+    assert "does not show it, so it was cancelled" in slurm.submit(code=2) and not slurm.jobs
+
+
+def after_the_first_listing(slurm, event):
+    """Let ``event`` happen between the command's first sight of the jobs and its first scancel."""
+    scancel = slurm.scancel
+
+    def late(words, given):
+        slurm.scancel = scancel
+        event()
+        return scancel(words, given)
+
+    slurm.scancel = late
+
+
+def test_drain_reaches_the_running_job_behind_a_completing_one(slurm):
+    slurm.jobs[1].state = "COMPLETING"
+    slurm.start(2)
+    assert dispatch(["slurm", "drain", "run.toml"]) == 0
+    assert list(slurm.jobs) == [2] and slurm.jobs[2].signals == 1
+
+
+def test_drain_signals_a_job_that_starts_meanwhile_instead_of_killing_it(slurm):
+    slurm.start(1)
+    after_the_first_listing(slurm, lambda: (slurm.jobs.pop(1), slurm.start(2)))
+    assert dispatch(["slurm", "drain", "run.toml"]) == 0
+    assert list(slurm.jobs) == [2] and slurm.jobs[2].signals == 1 and (FOLDER / "logs/2.drained").exists()
+
+
+def test_cancel_goes_on_after_a_job_that_has_ended_meanwhile(slurm):
+    after_the_first_listing(slurm, lambda: slurm.jobs.pop(3))
+    assert dispatch(["slurm", "cancel", "run.toml"]) == 0 and not slurm.jobs
+
+
+def test_cancel_fails_if_jobs_remain(slurm, capsys):
+    slurm.scancel = lambda *_: ""
+    assert dispatch(["slurm", "cancel", "run.toml"]) == 2
+    assert "`scancel 1 2 3`" in capsys.readouterr().err
+
+
+def test_an_island_has_one_chain_from_whichever_folder(slurm, tmp_path, monkeypatch, capsys):
+    Path("below").mkdir()
+    monkeypatch.chdir("below")
+    command = ["slurm", "submit", "../run.toml", "--site", "bare"]
+    assert dispatch(command) == dispatch([*command, "--if-missing"]) == 2
+    assert f"that were submitted in {tmp_path}, " in capsys.readouterr().err
+    assert list(slurm.jobs) == [1, 2, 3] and not Path("outputs").exists()
+    assert dispatch(["slurm", "cancel", "../run.toml"]) == 0 and not slurm.jobs
+
+
+@pytest.mark.parametrize("port, code", [("hub.test:1", 2), ("hub.test:2", 0)])
+def test_a_copy_of_the_file_is_the_same_island_only_with_the_same_hub(slurm, monkeypatch, port, code):
+    shutil.copytree("sites", "copy/sites")
+    Path("copy/run.toml").write_text(RUN.replace("hub.test:1", port))
+    monkeypatch.chdir("copy")
+    slurm.submit(code=code)
+    assert dispatch(["slurm", "cancel", "run.toml"]) == code
+    assert list(slurm.jobs) == [1, 2, 3]
+
+
+def test_a_chain_on_another_cluster_of_the_site_is_found(slurm, monkeypatch):
+    def call(command, given="", environment=None):
+        if command[0] != "sbatch" and "--clusters=far" not in command:
+            return subprocess.CompletedProcess(command, 0, "")
+        return slurm.call([word for word in command if word != "--clusters=far"], given)
+
+    slurm.jobs.clear()
+    monkeypatch.setattr(client, "_call", call)
+    for _ in range(2):
+        slurm.submit("--slurm.directives=--clusters=far")
+    assert list(slurm.jobs) == [4, 5, 6]
+    assert dispatch(["slurm", "cancel", "run.toml"]) == 0 and not slurm.jobs

@@ -34,9 +34,11 @@ def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
     Path("bin").mkdir()
     commands = {
         "sbatch": """n=$(grep -c sbatch calls); if [ "$n" -gt "${MOST:-9}" ]; then
-            echo "sbatch: error: QOSMaxSubmitJobPerUserLimit" >&2; exit 1; fi; cat >script; echo "$((100 + n));here" """,
-        "squeue": "cat queue",
-        "scancel": "",
+            echo "sbatch: error: QOSMaxSubmitJobPerUserLimit" >&2; exit 1; fi; cat >script
+            echo "$((100 + n))|$(sed -n 's/^#SBATCH --job-name=//p' script)|COMPLETED|0:00|None|N/A" >>ended
+            printf '%s\\n' 'Welcome to 2 clusters' "$((100 + n));here" """,
+        "squeue": "echo 'Welcome | to it'; cat queue; [[ $* != *--states=all* ]] || cat ended",
+        "scancel": '[ "$1" = --batch ] || for job; do sed -i "/^$job|/d" queue; done',
         "scontrol": "cat script",
     }
     for name, body in commands.items():
@@ -256,7 +258,8 @@ def test_run_settings_override_variables_of_the_shell(slurm: Call, monkeypatch: 
     sbatch.write_text(sbatch.read_text().replace("\n", "\nenv >environment\n", 1))
     shell = {
         "SBATCH_ACCOUNT": "other", "SBATCH_TIMELIMIT": "1", "SBATCH_REQUEUE": "1", "SBATCH_RESERVATION": "ours",
-        "SLURM_JOB_ID": "1", "SLURM_MEM_PER_CPU": "1", "SLURM_CONF": "/conf",
+        "SLURM_JOB_ID": "1", "SLURM_MEM_PER_CPU": "1", "SLURM_CONF": "/conf", "SBATCH_WAIT": "1",
+        "SBATCH_ARRAY_INX": "0-3", "SBATCH_MEM_PER_CPU": "1", "SBATCH_GRES": "gpu:1",
     }  # fmt: skip
     for name, value in shell.items():
         monkeypatch.setenv(name, value)
@@ -292,9 +295,11 @@ def test_drain_and_cancel_end_what_waits_first(slurm: Call) -> None:
     assert code == 0 and said == "island 0: 1 running signalled to drain, 1 waiting cancelled\n"
     assert Path("outputs/run/island-0/stop").read_text() == "drained by its user\n"  # a signal may be lost
     calls = [line for line in Path("calls").read_text().splitlines() if line.startswith("scancel")]
-    assert calls == ["scancel 8", "scancel --batch --signal=USR2 7"]
+    assert calls == ["scancel --state=PENDING 8", "scancel --batch --signal=USR2 7"]
+    queue("8 run 0 PENDING", "7 run 0 RUNNING")
     assert slurm("cancel", "--run", "run")[0] == 0
-    assert Path("calls").read_text().endswith("scancel 8\nscancel 7\n")
+    assert "scancel --state=PENDING 8\nscancel 7\n" in Path("calls").read_text()
+    queue("7 run 0 RUNNING")
     code, _, said = slurm("submit", "--site", "leonardo", "run.toml", "--slurm.account", "mine", "--add")
     assert code == 2 and submitted() == 0 and "is stopping" in said  # or the stop would be forgotten
     code, _, said = slurm("cancel", "--run", "run", "--island", "4")
@@ -325,6 +330,7 @@ def test_runs_that_slurm_could_take_for_one_have_jobs_of_their_own(slurm: Call) 
         assert slurm("cancel", "--run", other)[1] == "island 0: 0 running cancelled, 0 waiting cancelled\n"
     assert slurm("cancel", "--run", "elsewhere/x y")[0] == 2
     for same in ("x y", "outputs/x y"):
+        Path("queue").write_text(f"7|{name}|RUNNING|1:00|None|2026-08-20T12:00:00\n")
         assert slurm("cancel", "--run", same)[1] == "island 0: 1 running cancelled, 0 waiting cancelled\n"
 
 

@@ -1,0 +1,77 @@
+"""Find a run's jobs in the queue, also on another cluster of the site, or submitted from another folder."""
+
+import re
+import shlex
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from torchtitan_diloco.slurm import client
+from torchtitan_diloco.slurm.client import Queued
+from torchtitan_diloco.slurm.job import job_name
+from torchtitan_diloco.slurm.queued_scripts import joins_same_run, read_text
+
+CLUSTERS = "clusters"
+"""The file in an island's folder with the values of ``--clusters`` under which it has jobs, one on each line."""
+_NAME = re.compile(r"(?P<run>.*)-[0-9a-f]{6}-island-(?P<island>\d+)")
+_FILE = re.compile(r"^# Island \d+ of .*?, from (.*)\. By hand:$", re.MULTILINE)
+_FOLDER = re.compile(r"^folder=(.+)", re.MULTILINE)
+
+
+def jobs_near(run: Path, cluster: str = "") -> list[Queued]:
+    """Return the user's jobs on the default cluster, on ``cluster``, and on those that the run's islands have noted."""
+    noted = [name for file in run.glob(f"island-*/{CLUSTERS}") for name in read_text(file).split()]
+    found = [job for name in dict.fromkeys(["", cluster, *noted]) for job in client.queued(name)]
+    # One of the names may be that of the default cluster.
+    return list({(job.number, job.name): job for job in found}.values())
+
+
+def note_clusters(island: Path, clusters: Iterable[str]) -> None:
+    """Record where the island has jobs, for the commands that know only its folder. Raises OSError."""
+    if names := sorted(set(clusters) - {""}):
+        (island / CLUSTERS).write_text("\n".join([*names, ""]))
+    else:
+        (island / CLUSTERS).unlink(missing_ok=True)
+
+
+def by_island(run: Path, jobs: Iterable[Queued]) -> dict[int, list[Queued]]:
+    """Return the jobs of the run in the folder ``run``, by island."""
+    prefix = job_name(run, "")
+    found: dict[int, list[Queued]] = {}
+    for job in jobs:
+        if job.name.startswith(prefix) and job.name.removeprefix(prefix).isdecimal():
+            found.setdefault(int(job.name.removeprefix(prefix)), []).append(job)
+    return found
+
+
+def other_folders(run: Path, file: Path, script: str = "") -> list[Path]:
+    """Return the other working directories from which this run has jobs in the queue.
+
+    A relative ``job.dump_folder`` gives the run another folder and another job name in each of them. Two projects may
+    use the same ``job.name``, so a job must also come from the same ``file``, or join the same run as ``script``.
+
+    Args:
+        run: The run folder as it is written.
+    """
+    own = job_name(run, "")
+    last_jobs = {job.name: job for job in jobs_near(run, client.cluster_of(script))}
+    found = []
+    for name, job in last_jobs.items():
+        parts = _NAME.fullmatch(name)
+        if not parts or name.startswith(own) or not own.startswith(f"{parts['run']}-"):
+            continue
+        theirs = client.script_of(job)
+        if _FOLDER.findall(theirs)[:1] != [shlex.quote(str(run / f"island-{parts['island']}"))]:
+            continue
+        folder = client.working_directory(job)
+        if folder and (_comes_from(theirs, Path(folder), file) or joins_same_run(theirs, script)):
+            found.append(Path(folder))
+    return list(dict.fromkeys(found))
+
+
+def _comes_from(script: str, folder: Path, file: Path) -> bool:
+    """Return whether a script that was submitted in ``folder`` was rendered from ``file``."""
+    with suppress(OSError):
+        if written := _FILE.search(script):
+            return (folder / written[1]).samefile(file)
+    return False

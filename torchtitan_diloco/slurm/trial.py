@@ -1,0 +1,47 @@
+"""Ask Slurm whether a job can ever start.
+
+With the default ``EnforcePartLimits=NO``, sbatch accepts a job beyond its partition's limits, also with ``--test-only``,
+and leaves it pending for ever. A QOS may lift those limits, so only the reason of a queued job tells.
+"""
+
+import re
+import time
+
+from torchtitan_diloco.slurm import client
+from torchtitan_diloco.slurm.queued_scripts import options
+
+NEVER = re.compile(
+    r"Partition(Config|TimeLimit|NodeLimit)|BadConstraints|Invalid(Account|QOS)|(Account|QOS)NotAllowed"
+    r"|(QOS|Assoc)Max\w+Per(Job|Node)\w*|QOSMin\w+"
+)
+"""The reasons that no wait will end (squeue(1), "Job reason codes")."""
+UNDECIDED = ("PartitionDown", "PartitionInactive")
+"""The reasons that Slurm gives before it looks at the limits."""
+POLL_S = 1
+MOST_POLLS = 15
+"""A new job has no reason until the scheduler has considered it, which usually takes three seconds."""
+_HIDES_THE_REASON = ("--dependency", "-d", "--hold", "-H", "--begin", "-b")
+_OF_THE_CHAIN = ("--job-name", "-J", "--output", "-o", "--error", "-e", "--mail-type")
+
+
+def reason_to_wait(script: str) -> str:
+    """Queue an empty job with the script's options, cancel it, and return the reason that Slurm gave it.
+
+    Raises UserError, or `client.Refused` if Slurm does not accept the job.
+    """
+    lines = ["#!/bin/bash", "#SBATCH --job-name=diloco-trial", "#SBATCH --output=/dev/null"]
+    for name, values in options(script).items():
+        if name not in (*_HIDES_THE_REASON, *_OF_THE_CHAIN):
+            lines += [f"#SBATCH {name}{value}" for value in values]
+    job = client.submit_visible("\n".join([*lines, "", "exit 0", ""]))
+    try:
+        for _ in range(MOST_POLLS):
+            if job.state != "PENDING" or job.why != "None":
+                break
+            time.sleep(POLL_S)
+            if (later := client.find(job.number, job.cluster)) is None:
+                break
+            job = later
+    finally:
+        client.cancel([job])
+    return job.why
