@@ -21,6 +21,7 @@ from pathlib import Path
 import psutil
 
 from harness.ports import free_port
+from tests.slurm.ordinary_user import DEFAULTS, USER, reading_everything, write_banners
 from torchtitan_diloco.process import die_with_parent
 
 DAEMONS = ("munged", "mungekey", "slurmctld", "slurmd", "srun")
@@ -59,10 +60,16 @@ ReturnToService=2
 SlurmdTimeout={slurmd_timeout}
 MessageTimeout={message_timeout}
 SlurmdParameters=config_overrides
+Epilog={folder}/epilog
 {nodes}
 """
 NODE = "CPUs=2 SocketsPerBoard=1 CoresPerSocket=2 RealMemory=4096"
-PARTITION = "PartitionName=batch Nodes=ALL Default=YES MaxTime=UNLIMITED DefaultTime=10"
+PARTITION = "PartitionName=batch Nodes=ALL Default=YES MaxTime=UNLIMITED DefaultTime=10 Hidden=YES"
+EPILOG = """#!/bin/sh
+/bin/sleep 2
+while [ -e {folder}/hold-epilog ]; do /bin/sleep 0.2; done
+"""
+"""A job is completing for two seconds, and for as long as a test keeps that file."""
 
 
 def missing() -> str:
@@ -70,7 +77,9 @@ def missing() -> str:
     absent = [name for name in DAEMONS if shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin") is None]
     if absent:
         return f"no Slurm here ({', '.join(absent)} not found): apt-get install slurmctld slurmd slurm-client munge"
-    return "" if os.getuid() == 0 else "Slurm's daemons are started as root only"
+    if os.getuid() != 0:
+        return "Slurm's daemons are started as root only"
+    return "" if reading_everything() else "setpriv cannot let an ordinary user read the checkout here"
 
 
 class Cluster:
@@ -78,6 +87,7 @@ class Cluster:
 
     node: what a node has; partitions: of slurm.conf. inside: makes a command one that runs in the cluster's own network.
     dynamic: the first node by name registers itself, which makes it the last one in Slurm's own order.
+    size: the number of nodes. Calling the cluster runs a command as its administrator.
     """
 
     def __init__(
@@ -91,20 +101,24 @@ class Cluster:
         partitions: str = PARTITION,
         inside: Callable[[Sequence[str]], Sequence[str]] = list,
         dynamic: bool = False,
+        size: int = 2,
     ) -> None:
         self.folder = folder
         self.conf = folder / "slurm.conf"
         self.inside = inside
         self.speed = speed
         self._daemons: dict[str, subprocess.Popen[bytes]] = {}
-        port, *ports = (free_port() for _ in range(3))
-        self.nodes = [f"127.77.{port % 256}.{11 + i}" for i in range(2)]
+        port, *ports = (free_port() for _ in range(1 + size))
+        self.nodes = [f"127.77.{port % 256}.{11 + i}" for i in range(size)]
         nodes = [f"NodeName={node} Port={port}" for node, port in zip(self.nodes, ports, strict=True)]
         self._registration = {self.nodes[0]: ("-Z", "--conf", node)} if dynamic else {}
         if dynamic:
             nodes[0] = f"MaxNodeCount=4\nTreeWidth=65533\nSlurmdPort={ports[0]}"
         for name in ("state", "spool"):
             (folder / name).mkdir(parents=True)
+        write_banners(folder / "bin")
+        (folder / "epilog").write_text(EPILOG.format(folder=folder))
+        (folder / "epilog").chmod(0o755)
         self.conf.write_text(
             CONF.format(
                 host=socket.gethostname().partition(".")[0],
@@ -150,9 +164,8 @@ class Cluster:
     def start_node(self, node: str) -> None:
         """Its slurmd, after `kill_node` or `stop`."""
         (self.folder / "spool" / node).mkdir(exist_ok=True)
-        self._daemon(
-            node, "slurmd", "-D", "-f", str(self.conf), "-N", node, *self._registration.get(node, ())
-        )
+        options = ("-D", "-f", str(self.conf), "-N", node, *self._registration.get(node, ()))
+        self._daemon(node, "slurmd", *options, prefix=reading_everything())
 
     def kill_node(self, node: str) -> None:
         """kill -9 of its slurmd. What runs there lives on, out of Slurm's reach."""
@@ -185,10 +198,10 @@ class Cluster:
         found = re.search(r"State=(\S+)", self("scontrol", "-o", "show", "node", node, check=False))
         return re.sub(r"\+DYNAMIC\w*", "", found[1]) if found else ""
 
-    def _daemon(self, name: str, *command: str, **environment: str) -> None:
+    def _daemon(self, name: str, *command: str, prefix: Sequence[str] = (), **environment: str) -> None:
         with open(self.folder / f"{command[0]}.out", "ab") as out:
             self._daemons[name] = subprocess.Popen(
-                self.inside(command),
+                self.inside([*prefix, *command]),
                 env={"PATH": f"{os.environ['PATH']}:/usr/sbin", **environment},
                 stdin=subprocess.DEVNULL,
                 stdout=out,
@@ -198,9 +211,22 @@ class Cluster:
 
     @property
     def environment(self) -> dict[str, str]:
-        """Of a shell on its login node."""
+        """Of the administrator's shell on its login node."""
         kept = {k: v for k, v in os.environ.items() if not k.startswith(("SLURM", "SBATCH", "SRUN"))}
         return {**kept, "SLURM_CONF": str(self.conf)}
+
+    def user_variables(self, home: Path, path: str) -> dict[str, str]:
+        """Return what the ordinary user's login sets. ``path`` is the PATH without the site's own commands."""
+        return {
+            **DEFAULTS,
+            "SLURM_CONF": str(self.conf),
+            "PATH": f"{self.folder / 'bin'}:{path}",
+            "HOME": str(home),
+            "XDG_CACHE_HOME": str(home / ".cache"),
+            "TORCHINDUCTOR_CACHE_DIR": str(home / ".cache" / "inductor"),
+            "USER": USER.pw_name,
+            "LOGNAME": USER.pw_name,
+        }
 
     def __call__(self, *command: str, check: bool = True) -> str:
         """What a command on its login node prints; fails with all that it says."""

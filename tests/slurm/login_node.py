@@ -1,5 +1,6 @@
-"""Helpers that submit and monitor a small run, as a user on a login node would."""
+"""Helpers that submit and monitor a small run, as an ordinary user on a login node would."""
 
+import os
 import re
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import psutil
 
 from harness.real_run import REPO, RunFolder, offline
 from tests.slurm.cluster import Cluster
+from tests.slurm.ordinary_user import as_user, hand_over
 
 SITE = """
 accelerator = "none"
@@ -41,18 +43,18 @@ class LoginNode:
         self._settings = (*settings, *PACE)
         self._environment = {
             **offline(),
-            "SLURM_CONF": str(cluster.conf),
             "PYTHON": sys.executable,
-            "HOME": str(folder),
             **environment,
+            **cluster.user_variables(folder, environment.get("PATH", os.environ["PATH"])),
         }
         (folder / "sites").mkdir()
         (folder / "sites" / "trial.toml").write_text(SITE)
 
     def __call__(self, *command: str, code: int | None = 0, timeout_s: float = 60) -> str:
         """What it prints, errors included, when it exits with ``code``; None = any."""
+        hand_over(self.folder)
         done = subprocess.run(
-            self.cluster.inside(command),
+            self.cluster.inside(as_user(*command)),
             cwd=self.folder,
             env=self._environment,
             stdout=subprocess.PIPE,
@@ -80,7 +82,7 @@ class LoginNode:
         """The number of a job of the island made with the plain file."""
         words = ("trial.toml", str(self.island), "--job.name", name, *self._settings, *arguments)
         log = f"--output={self.folder}/plain-%j.log"
-        return int(self("sbatch", "--parsable", log, str(script), *words))
+        return int(self("sbatch", "--parsable", log, str(script), *words).split()[-1])
 
     def run(self, name: str) -> "SlurmRun":
         return SlurmRun(self, name)

@@ -31,7 +31,7 @@ def test_a_warned_job_on_two_nodes_saves_and_the_next_finishes_on_one(cluster, t
     with LighthouseProcess(tmp_path) as lighthouse:
         write_site(tmp_path, lighthouse.port, STEPS, TOKENS)
         first, second = (
-            int(login("sbatch", "--parsable", *size, "island.sh", "0")) for size in ((), ("-N1",))
+            int(login("sbatch", "--parsable", *size, "island.sh", "0").split()[-1]) for size in ((), ("-N1",))
         )
         cluster.until(lambda: run.events(0, "inner") or first not in cluster.jobs(), HANG_S)
         cluster("scancel", "--signal=USR1", str(first))  # like the warning, this goes to the job's steps
