@@ -27,7 +27,8 @@ def test_edits_a_purge_and_a_drain_all_reach_the_next_job(login: LoginNode) -> N
         )
 
     def jobs() -> list[int]:
-        return sorted(cluster.jobs())
+        """Return the chain, without the trial job of an edit, which may still be completing."""
+        return sorted(job for job in cluster.jobs() if "-island-" in cluster.job(job)["JobName"])
 
     submit("first", nodes=2)
     wide = jobs()
@@ -35,7 +36,7 @@ def test_edits_a_purge_and_a_drain_all_reach_the_next_job(login: LoginNode) -> N
 
     assert "differed in --nodes" in submit("first")
     first, second = jobs()
-    assert first > wide[-1] and cluster.job(first)["NumNodes"].startswith("1")
+    assert [first, second] == wide and cluster.job(first)["NumNodes"].startswith("1")
 
     shutil.rmtree(run.path)
     said = submit("second")

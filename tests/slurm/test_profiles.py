@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.slurm.cluster import Cluster
+from tests.slurm.ordinary_user import as_user
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.sites import load_site, site_names
 
@@ -21,7 +22,7 @@ def all_sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         "Feature=h100,gpu,hbm80g"
     )
     partitions = "\n".join(
-        f"PartitionName={name} Nodes=ALL MaxTime=UNLIMITED" for name in sorted(names - {""})
+        f"PartitionName={name} Nodes=ALL MaxTime=UNLIMITED Hidden=YES" for name in sorted(names - {""})
     )
     partitions += "\nPartitionName=other Nodes=ALL Default=YES MaxTime=UNLIMITED\nGresTypes=gpu"
     cluster = Cluster(tmp_path_factory.mktemp("all-sites"), node=node, partitions=partitions)
@@ -41,7 +42,7 @@ def test_a_real_sbatch_takes_the_job_of_every_site(
         script = tmp_path / f"{name}.sbatch"
         script.write_text(capsys.readouterr().out)
         done = subprocess.run(
-            ["sbatch", "--test-only", script],
+            as_user("sbatch", "--test-only", str(script)),
             env=all_sites.environment,
             capture_output=True,
             text=True,

@@ -19,6 +19,7 @@ from tests.helpers.bucket import Bucket
 from tests.helpers.timeouts import HANG_S
 from tests.helpers.webhook import webhook
 from tests.slurm.cluster import Cluster
+from tests.slurm.ordinary_user import as_user, hand_over
 
 HUB_PORT, FORWARD_PORT = 29530, 29520  # one network holds both
 # The sites keep their names and their kinds of network. Their hardware is this machine's.
@@ -61,18 +62,27 @@ def blocks(step: int, language: str = "bash") -> list[str]:
 
 
 class Shell:
-    """A user's shell, which finds the package only where it is installed."""
+    """A user's shell, which finds the package only where it is installed. On a ``cluster``, that user is not root."""
 
-    def __init__(self, home: Path, package: Path, environment: Mapping[str, str]) -> None:
+    def __init__(
+        self, home: Path, package: Path, environment: Mapping[str, str], cluster: Cluster | None = None
+    ) -> None:
         home.mkdir(exist_ok=True)
         self.folder = home
         path = f"{package / 'bin'}:{environment['PATH']}"
         self._environment = {**environment, "HOME": str(home), "PYTHONPATH": str(package), "PATH": path}
         self._environment.pop("XDG_CONFIG_HOME", None)
+        self._is_ordinary = cluster is not None
+        if cluster:
+            self._environment |= cluster.user_variables(home, path)
 
     def __call__(self, script: str) -> str:
+        command = ["bash", "-euc", script]
+        if self._is_ordinary:
+            hand_over(Path(self._environment["HOME"]))
+            command = as_user(*command)
         done = subprocess.run(
-            ["bash", "-euc", script], cwd=self.folder, env=self._environment, text=True, timeout=HANG_S,
+            command, cwd=self.folder, env=self._environment, text=True, timeout=HANG_S,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
         print(f"{self.folder}$ {script}{done.stdout}", flush=True)
@@ -92,7 +102,9 @@ def campaign(package: Path, root: Path, stack: ExitStack) -> None:
     stack.callback(bucket.stop)
     bucket.start()
     environment = {**cluster.environment, **bucket.environment, "OMP_NUM_THREADS": "1"}
-    hub, *sites = (Shell(root / name, package, environment) for name in ("hub", "site0", "site1", "site2"))
+    hub, *sites = (
+        Shell(root / name, package, environment, cluster) for name in ("hub", "site0", "site1", "site2")
+    )
     hub.folder /= "our-run"
     (hub.folder / "sites").mkdir(parents=True)
     runs = [RunFolder(site.folder / "our-run" / "outputs" / "our-run") for site in sites]

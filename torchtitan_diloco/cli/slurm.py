@@ -257,23 +257,24 @@ def of_run(command: Status | Drain | Cancel) -> None:
         )
     places = (here, Path("outputs") / command.run)
     folder = next((place for place in places if any(place.glob("island-*"))), places[0])
-    elsewhere = finding.other_folders(here, given) if given.is_file() else []
-    found = {run: islands_of(run) for run in (folder, *(each / here for each in elsewhere))}
-    known = sorted({island for islands in found.values() for island in islands})
-    if not known:
+    jobs = islands_of(folder)
+    elsewhere = [each / here for each in finding.other_folders(here, given)] if given.is_file() else []
+    if not jobs and len(elsewhere) == 1:
+        folder = elsewhere.pop()
+        jobs = islands_of(folder)
+        print(f"the run is in {folder}")
+    for other in elsewhere:  # these may be independent runs of the same file
+        warn(f"{other} has jobs of this run too; give that folder to reach them")
+    if not jobs:
         raise UserError(
             f"RUN {command.run}: no job or folder of this run was found; give the folder of the run"
         )
-    if command.island not in (None, *known):
-        raise UserError(
-            f"--island {command.island}: this run has only islands {', '.join(map(str, known))} here"
-        )
-    for run, islands in found.items():
-        if elsewhere and islands:
-            print(f"in {run.resolve()}:")
-        for island, jobs in sorted(islands.items()):
-            if command.island in (None, island):
-                of_island(command, run, island, jobs)
+    if command.island not in (None, *jobs):
+        known = ", ".join(map(str, sorted(jobs)))
+        raise UserError(f"--island {command.island}: this run has only islands {known} here")
+    for island in sorted(jobs):
+        if command.island in (None, island):
+            of_island(command, folder, island, jobs[island])
 
 
 def islands_of(run: Path) -> dict[int, list[client.Queued]]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.parsing.toml_changes import changed_keys
 from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.slurm import client, trial
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.finding import by_island, jobs_near, note_clusters, other_folders
@@ -22,6 +23,7 @@ from torchtitan_diloco.slurm.queued_scripts import (
     can_take,
     changes,
     forget_others,
+    joins_same_run,
     latest_script,
     leave_newer,
     next_script,
@@ -94,12 +96,24 @@ class Chain:
                 continue
             found = f"{self.title} has jobs ({_numbers(jobs)}) that were submitted in {folder}, and train in {theirs}"
             drain = f"`slurm drain {shlex.quote(str(theirs))} --island {island}`"
+            # Earlier releases let one file serve two independent runs, and both must be able to go on.
+            is_independent = read_state(self.folder) and not joins_same_run(
+                client.script_of(jobs[-1]), self._script
+            )
+            if is_independent:
+                continue
             if not self.jobs():
                 raise UserError(
                     f"{found}; submit in that folder, or end them with {drain}, or give a second run another job.name"
                 )
             self._warn(
                 f"{found}; an island needs one chain, so end either that one, with {drain}, or this one"
+            )
+        beside = file.absolute().parent / self.folder
+        if beside.is_dir() and not self.folder.is_dir():
+            self._warn(
+                f"{self.title} starts in the empty folder {self.folder.absolute()}, although {beside} exists; to "
+                f"continue that one, run `slurm cancel` here, and submit in {file.absolute().parent}"
             )
 
     def keep(self, jobs: Sequence[Queued]) -> None:
@@ -147,7 +161,7 @@ class Chain:
         except client.Refused as refused:
             if not SUBMIT_LIMIT.search(str(refused)):
                 raise
-            if is_alone:
+            if is_alone or not next_script(self._logs, last):
                 return str(refused)
         with self._room_of(last):  # it waits for another job, so it has no place to lose
             return self._require_startable()
@@ -257,7 +271,8 @@ class Chain:
             except OSError as error:
                 raise unwritable(self._logs, error) from None
         if kept:
-            also = ", also when it requeues itself" * (self._job.wanted.requeue and not follows)
+            requeues = self._job.wanted.requeue or "--time-min" in options(old)
+            also = ", also when it requeues itself" * (requeues and not follows)
             self._warn(
                 f"job {job.number} is running, and still differs in {', '.join(kept)}{also}; to change that now, run "
                 "`slurm drain` and submit again"

@@ -48,17 +48,22 @@ def other_folders(run: Path, file: Path, script: str = "") -> list[Path]:
     """Return the other working directories from which this run has jobs in the queue.
 
     A relative ``job.dump_folder`` gives the run another folder and another job name in each of them. Two projects may
-    use the same ``job.name``, so a job must also come from the same ``file``, or join the same run as ``script``.
+    use the same ``job.name``, so a job must also have been submitted beside ``file`` or with it, or join the same run as
+    ``script``.
 
     Args:
         run: The run folder as it is written.
     """
     own = job_name(run, "")
     last_jobs = {job.name: job for job in jobs_near(run, client.cluster_of(script))}
+    beside = file.absolute().parent
     found = []
     for name, job in last_jobs.items():
         parts = _NAME.fullmatch(name)
         if not parts or name.startswith(own) or not own.startswith(f"{parts['run']}-"):
+            continue
+        if name.startswith(job_name(beside / run, "")):
+            found.append(beside.resolve())
             continue
         theirs = client.script_of(job)
         if _FOLDER.findall(theirs)[:1] != [shlex.quote(str(run / f"island-{parts['island']}"))]:

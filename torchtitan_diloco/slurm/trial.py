@@ -6,6 +6,7 @@ and leaves it pending for ever. A QOS may lift those limits, so only the reason 
 
 import re
 import time
+from contextlib import suppress
 
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.queued_scripts import options
@@ -33,7 +34,20 @@ def reason_to_wait(script: str) -> str:
     for name, values in options(script).items():
         if name not in (*_HIDES_THE_REASON, *_OF_THE_CHAIN):
             lines += [f"#SBATCH {name}{value}" for value in values]
-    job = client.submit_visible("\n".join([*lines, "", "exit 0", ""]))
+    trial = "\n".join([*lines, "", "exit 0", ""])
+    # A job with several partitions shows the reason of any of them, and needs only one that takes it.
+    *others, last = options(script).get("--partition", [""])[-1].removeprefix("=").split(",")
+    if not others:
+        return _reason(trial)
+    for partition in others:
+        with suppress(client.Refused):
+            if not NEVER.fullmatch(why := _reason(trial, f"--partition={partition}")):
+                return why
+    return _reason(trial, f"--partition={last}")
+
+
+def _reason(trial: str, *more_options: str) -> str:
+    job = client.submit_visible(trial, *more_options)
     try:
         for _ in range(MOST_POLLS):
             if job.state != "PENDING" or job.why != "None":

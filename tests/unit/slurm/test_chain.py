@@ -448,3 +448,14 @@ def test_a_chain_on_another_cluster_of_the_site_is_found(slurm, monkeypatch):
         slurm.submit("--slurm.directives=--clusters=far")
     assert list(slurm.jobs) == [4, 5, 6]
     assert dispatch(["slurm", "cancel", "run.toml"]) == 0 and not slurm.jobs
+
+
+def test_two_runs_of_one_file_that_have_trained_go_on_apart(slurm, monkeypatch, capsys):
+    (other := Path("other") / FOLDER).mkdir(parents=True)
+    (other / "state.json").write_text('{"state": "resume", "step": 5}')
+    monkeypatch.chdir("other")
+    command = ["slurm", "submit", "../run.toml", "--site", "bare"]
+    assert dispatch(command) == 2, "it would join the same hub"
+    assert dispatch([*command, "--transport.urls", "https://hub.test:2"]) == 0 and len(slurm.jobs) == 4
+    assert dispatch(["slurm", "cancel", "../run.toml"]) == 0 and list(slurm.jobs) == [1, 2, 3]
+    assert "has jobs of this run too" in capsys.readouterr().err
