@@ -79,17 +79,58 @@ def split_address(address: str) -> SplitResult:
     return urlsplit(address if "//" in address else f"http://{address}")
 
 
-def route_to(address: str) -> str:
-    """The local address from which ``address`` (a URL) is reached; no packet is sent."""
+def route_to(address: str, like: str = "") -> str:
+    """Return the local address from which ``address`` (a URL) is reached; no packet is sent. Raises UserError.
+
+    Where IPv4 and IPv6 both reach it, the result has the family of the host ``like``. Without one it is IPv4, which the
+    other sites most likely have too, unless only NAT leads from that address to the Internet.
+    """
     parts = split_address(address)
     if not parts.hostname or not parts.port:
         raise UserError(f"lighthouse.address = {address}: write it as http://HOST:PORT")
     try:
-        return _local_towards(parts.hostname, parts.port)
+        first = _local_towards(parts.hostname, parts.port)
     except OSError as error:
         raise UserError(
             f"lighthouse.address = {address}: {parts.hostname} cannot be reached ({error})"
         ) from error
+    family = socket.AF_INET6 if ":" in like else socket.AF_INET
+    with suppress(OSError):
+        local = _local_towards(parts.hostname, parts.port, family)
+        if like or _is_global(local) or not _is_global(_resolved(parts.hostname, family)):
+            return local
+    return first
+
+
+def families(host: str) -> set[socket.AddressFamily]:
+    """Return the address families of an address or a name; none if it does not resolve."""
+    try:
+        return {entry[0] for entry in socket.getaddrinfo(host, None)}
+    except (OSError, UnicodeError):
+        return set()
+
+
+def in_shared_family(own: str, others: Iterable[str]) -> str:
+    """Return the address on which gloo listens for peers on the hosts ``others``. It connects only one family.
+
+    All members reach each other's advertised hosts, so they all have IPv6 if one advertises only that. Raises OSError if
+    this machine has no route to it.
+    """
+    known = {host: families(host) for host in (own, *others)}
+    for family in (socket.AF_INET6, socket.AF_INET):
+        if deciding := [host for host in known if known[host] == {family}]:
+            if known[own] == {family}:
+                return own
+            return _resolved(own, family) if family in known[own] else _local_towards(deciding[0], 9, family)
+    return own
+
+
+def _resolved(host: str, family: int) -> str:
+    return str(socket.getaddrinfo(host, None, family)[0][4][0])
+
+
+def _is_global(address: str) -> bool:
+    return ipaddress.ip_address(address.split("%")[0]).is_global
 
 
 def interface_towards(host: str) -> str:
@@ -131,9 +172,9 @@ def _interface_of(local: str) -> str:
     return next((name for name, address in held if address.split("%")[0] == local), "")
 
 
-def _local_towards(host: str, port: int) -> str:
+def _local_towards(host: str, port: int, family: int = socket.AF_UNSPEC) -> str:
     """Return the local address that routes to the host. Raises OSError."""
-    family, kind, proto, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+    family, kind, proto, _, where = socket.getaddrinfo(host, port, family, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind, proto) as probe:
         probe.connect(where)
         return str(probe.getsockname()[0])

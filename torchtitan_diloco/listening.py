@@ -1,10 +1,12 @@
 """Listening sockets, with errors that name the setting to change."""
 
+import errno
 import ipaddress
 import socket
 from urllib.parse import SplitResult
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.keepalive import keep_alive
 
 FIRST_UNPRIVILEGED_PORT = 1024
 
@@ -19,11 +21,17 @@ def bind(host: str, port: int, setting: str = "") -> socket.socket:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     # Accepted connections inherit this. uvicorn sends headers and body separately, and Nagle's algorithm delays the body.
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    keep_alive(sock)
     try:
         sock.bind((host, port))
         sock.listen(128)
     except OSError as error:
         sock.close()
+        if not setting and error.errno == errno.EADDRNOTAVAIL:
+            raise UserError(
+                f"island.advertise = {host}: cannot listen on {host}:{port} ({error.strerror}); give an address of this "
+                'machine, or if peers reach it only through NAT, use transport.kind = "hub"'
+            ) from error
         setting = setting or (f"island.port = {port}" if port else f"island.advertise = {host}")
         is_privileged = isinstance(error, PermissionError) and 0 < port < FIRST_UNPRIVILEGED_PORT
         remedy = privileged_port_remedy(port) if is_privileged else "choose another"

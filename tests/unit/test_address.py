@@ -6,8 +6,10 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from torchtitan_diloco import address
 from torchtitan_diloco.address import advertised, interface_towards
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.listening import bind
 
 HERE, ELSEWHERE = "http://127.0.0.1:29510", "http://192.0.2.7:29510"
 
@@ -76,5 +78,74 @@ def test_the_interface_towards_a_host_is_the_one_that_holds_the_address_it_is_re
         if entry.family == socket.AF_INET
     }
     assert own["127.0.0.1"] == "lo"
-    assert {address: interface_towards(address) for address in own} == own
+    assert {each: interface_towards(each) for each in own} == own
     assert interface_towards("no-such-host.invalid") == ""
+
+
+@pytest.fixture
+def network(monkeypatch: pytest.MonkeyPatch) -> dict[int, str]:
+    """This machine's address in each family that it routes. A name lists its addresses, with "+" between them."""
+    own = {socket.AF_INET6: "2606:4700::7", socket.AF_INET: "131.130.1.7"}
+
+    def resolve(host: str, port: object, family: int = 0, **_: object) -> list[tuple]:
+        addresses = [each.replace("-", ":") for each in host.split("+")]
+        found = [
+            (socket.AF_INET6 if ":" in each else socket.AF_INET, 0, 0, "", (each, 0)) for each in addresses
+        ]
+        if found := [entry for entry in found if family in (0, entry[0])]:
+            return found
+        raise socket.gaierror
+
+    def local(host: str, port: int, family: int = 0) -> str:
+        for entry in resolve(host, port, family):
+            if entry[0] in own:
+                return own[entry[0]]
+        raise OSError("Network is unreachable")
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(address, "_local_towards", local)
+    return own
+
+
+BOTH = "2606-4700--1+131.130.1.1"
+
+
+def test_a_site_with_both_families_agrees_with_one_that_has_only_ipv4(network: dict[int, str]) -> None:
+    assert advertised("", f"http://{BOTH}:1") == "131.130.1.7"
+    assert address.route_to(f"http://{BOTH}:1", like="2606:4700::8") == "2606:4700::7"
+    del network[socket.AF_INET6]
+    assert advertised("", f"http://{BOTH}:1") == "131.130.1.7"
+
+
+def test_ipv6_is_advertised_where_ipv4_is_behind_nat_or_absent(network: dict[int, str]) -> None:
+    network[socket.AF_INET] = "10.0.0.7"
+    assert advertised("", f"http://{BOTH}:1") == "2606:4700::7"
+    assert advertised("", "http://2606-4700--1+10.9.0.1:1") == "10.0.0.7", (
+        "a private network between the sites"
+    )
+    del network[socket.AF_INET]
+    assert advertised("", f"http://{BOTH}:1") == "2606:4700::7"
+
+
+@pytest.mark.parametrize(
+    "own, other, chosen",
+    [
+        ("131.130.1.7", "131.130.1.8", "131.130.1.7"),
+        ("131.130.1.7", "2606:4700::8", "2606:4700::7"),
+        ("2606:4700::7", "131.130.1.8", "2606:4700::7"),
+        (BOTH, "131.130.1.8", "131.130.1.1"),
+        (BOTH, "2606:4700::8", "2606:4700::1"),
+        (BOTH, BOTH, BOTH),
+    ],
+)
+def test_gloo_listens_in_the_family_of_all_members(
+    network: object, own: str, other: str, chosen: str
+) -> None:
+    assert address.in_shared_family(own, [own, other]) == chosen
+
+
+def test_the_error_for_an_address_of_a_nat_gateway_names_the_hub() -> None:
+    with pytest.raises(
+        UserError, match=r'island\.advertise = 192\.0\.2\.99: .*NAT, use transport\.kind = "hub"'
+    ):
+        bind("192.0.2.99", 29600)

@@ -57,6 +57,7 @@ RANK = {
     "durable": 1,
     "durations": 1,
     "errors": 1,
+    "keepalive": 1,
     "paths": 1,
     "process": 1,
     "runtime": 1,

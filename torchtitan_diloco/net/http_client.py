@@ -18,6 +18,7 @@ import httpcore
 import httpx
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.keepalive import keep_alive
 from torchtitan_diloco.listening import bracketed, is_loopback
 
 RUN, ISLAND, INCARNATION = "x-diloco-run", "x-diloco-island", "x-diloco-incarnation"
@@ -33,6 +34,12 @@ ROOM, FILLED = "diloco.room", "diloco.filled"
 """httpx extensions: a request's target buffer for the response body, and the response's flag that it was filled."""
 
 
+def _keep_new_connections_alive(event: str, details: Mapping[str, Any]) -> None:
+    """Follow httpcore's trace. A server's own probes end at a proxy, and httpx sets no options on the way to one."""
+    if event.endswith(".connect_tcp.complete"):
+        keep_alive(details["return_value"].get_extra_info("socket"))
+
+
 class AcyclicClient(httpx.Client):
     """A client whose responses are freed without the garbage collector, which TorchTitan disables.
 
@@ -40,6 +47,7 @@ class AcyclicClient(httpx.Client):
     """
 
     def send(self, request: httpx.Request, *, stream: bool = False, **options: Any) -> httpx.Response:
+        request.extensions.setdefault("trace", _keep_new_connections_alive)
         try:
             response = super().send(request, stream=True, **options)
         finally:
@@ -168,6 +176,7 @@ class DirectTransport(httpx.BaseTransport):
         if connection.sock is None:
             connection.timeout = seconds["connect"]
             connection.connect()
+        keep_alive(connection.sock)
         connection.sock.settimeout(seconds["connect"])
         body = memoryview(request.read())
         pieces = [body[at : at + SENT] for at in range(0, len(body), SENT)]

@@ -2,12 +2,15 @@
 
 import socket
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
-from torchtitan_diloco.address import advertised, resolves_to_loopback
+from torchtitan_diloco.address import advertised, families, resolves_to_loopback, route_to
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import Unanswered
+from torchtitan_diloco.errors import Unanswered, UserError
+from torchtitan_diloco.listening import url_of
 from torchtitan_diloco.net.reachability import host_and_port, moved_address
 from torchtitan_diloco.preflight.connections import Place, connect, ephemeral, why, written
 from torchtitan_diloco.preflight.pair import PURPOSES, ProbeListener, UnexpectedPeer, greet
@@ -66,6 +69,7 @@ def _islands(config: RunConfig, run: RunConfig, until: float) -> list[Row]:
         probes += [_inward(peer, host, listener) for peer, _ in named]
         # Use an earlier deadline, so that a hung probe gets its own row.
         rows = [_own_address(host, run, peers), *look(probes, until - 0.2, began)]
+        rows += _other_families(config, host, peers)
     finally:
         listener.close()
     nameless = run.semi_sync.num_islands - 1 - len(named)
@@ -118,10 +122,32 @@ def _own_address(host: str, run: RunConfig, peers: list[Peer]) -> Row:
     return Row("own address", "here", host, "warn", seen, remedy)
 
 
+def _other_families(config: RunConfig, host: str, peers: list[Peer]) -> Iterator[Row]:
+    """Report each peer whose address is of another family than this island's, because gloo connects only one."""
+    own = families(host)
+    remedy = "set island.advertise to an IPv4 address on all islands, or to an IPv6 address on all"
+    for peer in peers:
+        theirs = families(peer.advertise) if peer.advertise else set()
+        if not theirs or theirs & own:
+            continue
+        row = partial(Row, f"island {peer.island}: address family", "out", peer.advertise)
+        mixed = f"this island advertises {host}, so one of the two has IPv4 and the other IPv6"
+        if config.semi_sync.traits.per_step:
+            yield row("fail", f'{mixed}, and method "{config.semi_sync.method}" needs one family', remedy)
+            continue
+        try:
+            route_to(url_of(peer.advertise, 9))
+        except UserError:
+            yield row("fail", f"{mixed}, and this machine has no route in that island's family", remedy)
+        else:
+            yield row("warn", f"{mixed}; gloo will use IPv6, whose ports were not tested at both", remedy)
+
+
 def _unknown(config: RunConfig, host: str, count: int) -> Row:
     """Report islands without a configured address as untested."""
     messages = f"port {config.island.port} (island.port)" if config.island.port else "any of the ports below"
     ranks = ", on every rank," if config.semi_sync.traits.per_step else ""
+    family = ". They all need IPv6, which this island advertises" if ":" in host else ""
     return Row(
         f"{count} other island{'s' if count > 1 else ''}",
         "in",
@@ -129,7 +155,7 @@ def _unknown(config: RunConfig, host: str, count: int) -> Row:
         "warn",
         f"not tried: no addresses are configured. The other islands connect to {messages} for messages, and{ranks} "
         f"to ports {ephemeral()} for the TCPStore and gloo; these ports must be open inbound from their addresses "
-        "and outbound to them",
+        f"and outbound to them{family}",
         "set island.advertise and island.port in every [[islands]] table, and run preflight on all islands at the "
         "same time",
     )

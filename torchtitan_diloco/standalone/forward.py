@@ -51,6 +51,18 @@ def parse_address(text: str) -> Address:
     return match[2].strip("[]"), int(match[3] or 443)
 
 
+def _keep_alive(sock: socket.socket) -> None:
+    """Probe an idle connection, so that no firewall forgets it. This file cannot import the package's `keep_alive`."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if hasattr(socket, "TCP_KEEPIDLE"):
+        for option, value in (
+            (socket.TCP_KEEPIDLE, 15),
+            (socket.TCP_KEEPINTVL, 15),
+            (socket.TCP_KEEPCNT, 40),
+        ):
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
 def pump(source: socket.socket, sink: socket.socket) -> None:
     """Copy one direction of a tunnel until it ends."""
     try:
@@ -119,7 +131,7 @@ def tunnel(client: socket.socket, hubs: Set[Address]) -> None:
             client.sendall(b"HTTP/1.1 200 Connection established\r\n\r\n")
             for side in (client, hub):
                 side.settimeout(None)
-                side.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                _keep_alive(side)
             back = threading.Thread(target=pump, args=(hub, client), daemon=True)
             back.start()
             pump(client, hub)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from torchtitan_diloco.address import in_shared_family, split_address
 from torchtitan_diloco.exchange.gloo.process_group import make_group_class
 from torchtitan_diloco.exchange.peer.effects import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
@@ -140,9 +141,14 @@ class GlooDataPlane:
         traffic: Traffic,
         streams: int = 1,
         stood_still: Callable[[], bool] = lambda: False,
+        store_of: Callable[[Member], str] = lambda member: "",
     ) -> None:
-        """``stood_still`` reports whether this process just stalled for so long that its peers continued without it."""
-        self._group_class = make_group_class(host)
+        """``stood_still`` reports whether this process just stalled for so long that its peers continued without it.
+
+        ``store_of`` returns a member's ``address``, or "" if it has gone.
+        """
+        self._host = host
+        self._store_of = store_of
         self._timeout = timedelta(seconds=timeout_s)
         self._bucket = TokenBucket(max_rate)
         self._traffic = traffic
@@ -209,7 +215,8 @@ class GlooDataPlane:
 
     def _configured(self, prefix: str, me: Member, bulk: Transfer) -> list[Any]:
         """Create groups concurrently; in sequence, each would add ten round trips."""
-        groups = [self._group_class(timeout=self._timeout) for _ in range(self._streams)]
+        group_class = make_group_class(self._host_for(bulk.members))
+        groups = [group_class(timeout=self._timeout) for _ in range(self._streams)]
         self._under_way[bulk.attempt] = groups
 
         def connect(stream: int) -> None:
@@ -223,6 +230,17 @@ class GlooDataPlane:
         for stream in streams:
             stream.result()
         return groups
+
+    def _host_for(self, members: Iterable[Member]) -> str:
+        """Return this island's address in the family that all members choose. Raises RuntimeError."""
+        stores = filter(None, map(self._store_of, members))
+        try:
+            return in_shared_family(self._host, [split_address(store).hostname or "" for store in stores])
+        except OSError as error:
+            raise RuntimeError(
+                f"another island advertises an IPv6 address, which this machine cannot reach ({error}); set its "
+                "island.advertise to an IPv4 address"
+            ) from None
 
     def _cut(self, part: torch.Tensor) -> list[torch.Tensor]:
         """Split a part into messages. Both ends know its size and split it identically."""

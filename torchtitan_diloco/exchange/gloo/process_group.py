@@ -18,6 +18,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from torchtitan_diloco.keepalive import keep_alive
+
 Address = tuple[str, int]
 
 
@@ -179,18 +181,18 @@ def group_on(
     Args:
         links: Tracks the group's connections. If one member passes it, all must.
     """
+    links = links or GroupConnections()
     gloo: Any = dist.ProcessGroupGloo  # its options are not typed
     options = gloo._Options()
     options._timeout = timeout
     make = partial(gloo.create_device, hostname=host, lazy_init=False)
-    options._devices = [links.listen(make) if links else make()]
-    if links:
-        links.tell(store, rank)
+    options._devices = [links.listen(make)]
+    links.tell(store, rank)
     group = dist.ProcessGroup(store, rank, size)
     group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
     group._register_backend(
         torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo(store, rank, size, options)
     )
-    if links:
-        links.learn(store, size)
+    links.learn(store, size)
+    links.each(keep_alive)  # they are idle between two syncs, and gloo sends no probes
     return group
