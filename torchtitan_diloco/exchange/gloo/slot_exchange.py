@@ -63,6 +63,7 @@ class SlotExchange:
             self.traffic,
             config.streams or 1,
             connection.is_stalled,
+            lambda member: peer.store if (peer := self._peer(member)) else "",
         )
         self._outbox: Outbox | None = None
         self._events: queue.SimpleQueue[Callable[[], list[Effect]]] = queue.SimpleQueue()

@@ -37,7 +37,7 @@ def open_lockstep(
         try:
             bind(host, 0).close()
         except UserError:
-            return route_to(lighthouse.address)
+            return route_to(lighthouse.address, like=host)
         return host
 
     def link(store: str, host: str, held: object = None) -> Lockstep:
