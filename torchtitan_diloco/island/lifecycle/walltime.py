@@ -205,10 +205,12 @@ def was_queued(when: float, folder: Path, environment: Mapping[str, str] = os.en
 
 def _squeue(job: str, fields: str) -> str:
     """Return a job's fields, or "" if Slurm does not answer."""
+    # The user's defaults for squeue may hide the job.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("SQUEUE_")}
     try:
         completed = subprocess.run(
             ["squeue", "-h", "-j", job, "-o", fields],
-            env={**os.environ, "SLURM_TIME_FORMAT": "standard"},
+            env={**environment, "SLURM_TIME_FORMAT": "standard"},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -217,7 +219,7 @@ def _squeue(job: str, fields: str) -> str:
         )
     except (OSError, subprocess.SubprocessError):
         return ""
-    return completed.stdout.partition("\n")[0]
+    return completed.stdout.rstrip("\n").rpartition("\n")[2]  # a site's banner comes first
 
 
 def job_start(environment: Mapping[str, str], now: float) -> float:
