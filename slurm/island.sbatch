@@ -217,6 +217,19 @@ watch_batch_host() {
     watcher=$!
 }
 
+# shrink_job COUNT: give back the nodes that the model cannot be sharded over.
+shrink_job() {
+    local variables=$folder/logs/slurm_job_${SLURM_JOB_ID}_resize # scontrol writes it to the working directory
+    scontrol update JobId="$SLURM_JOB_ID" Requeue=1 # without a database, Slurm takes no update of a resized job
+    # shellcheck disable=SC1090 # the job's SLURM_* variables for its new size
+    if (cd "$folder/logs" && scontrol update JobId="$SLURM_JOB_ID" NumNodes="$1" >/dev/null); then
+        . "$variables.sh"
+    else
+        log "Slurm does not let the job shrink, so the other nodes stay as spares"
+    fi
+    rm -f "$variables.sh" "$variables.csh"
+}
+
 # ---- The chain -------------------------------------------------------------------------------------------------------
 
 # Set `successors` to the island's pending jobs that depend on this one. Fails if Slurm does not answer.
@@ -306,6 +319,11 @@ requeue_job() {
     scontrol requeue "$SLURM_JOB_ID" && for _ in {1..60}; do [ -n "$terminated" ] || { sleep 1; } 2>/dev/null; done
     [ -n "$terminated" ] || { log "the job cannot requeue itself here"; return; }
     log "requeued${2:+, with ${*:2}}"
+    # shellcheck disable=SC2154 # `slurm submit` sets these with slurm.backfill
+    if [ -n "${backfill_s:-}" ]; then # the job would otherwise never get more than it had this time
+        update_job "$SLURM_JOB_ID" "$backfill_time" || log "Slurm refuses $backfill_time, so the job stays short"
+        update_job "$SLURM_JOB_ID" "${backfill_size[@]}"
+    fi
     [ $# = 1 ] || update_job "$SLURM_JOB_ID" "${@:2}" # accepted for a completing job, not a running one
     exit "$1"
 }
@@ -331,7 +349,8 @@ ask_supervisor() {
     set -- "$python" -m torchtitan_diloco.slurm.decide job="$SLURM_JOB_ID" cluster="${SLURM_CLUSTER_NAME:-}" \
         batch_host="$SLURMD_NODENAME" nodes="$nodes" responding="$responding" ranks="$ranks" elapsed="$SECONDS" \
         end="$end ${SLURM_JOB_END_TIME:-}" launched="$launched" warned="$warned" terminated="$terminated" \
-        drained="$drained" tries="$tries" requeue="$requeue" code="$step_code" state="$job_state" -- "${trainer[@]}"
+        drained="$drained" tries="$tries" requeue="$requeue" code="$step_code" backfill_s="${backfill_s:-}" \
+        state="$job_state" -- "${trainer[@]}"
     (
         trap '' USR1 USR2 TERM
         limit_start_up 1800 KILL "$BASHPID"

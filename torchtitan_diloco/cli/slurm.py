@@ -157,6 +157,10 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         raise UserError(problem)
     if len(job.node_counts) > 1:
         warn(f"slurm.min_nodes: {batch_notice(batch_effect(config), job.node_counts[-1], job.nodes)}")
+    if config.slurm.time_min and not config.slurm.backfill:
+        raise UserError(
+            "slurm.time_min has no effect without slurm.backfill; set that to true, or leave it out"
+        )
     if config.slurm.requeue and options.chain > 1:
         raise UserError(
             f"--chain {options.chain}: with slurm.requeue a single job requeues itself; use only one of the two"
@@ -175,6 +179,10 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     ]
     findings.require_no_errors(found)
     print_findings(found)
+    if config.slurm.backfill:
+        from torchtitan_diloco.cli.backfill import with_time_min
+
+        job = with_time_min(job, run, options.file, lambda words: print(f"note: {words}", file=sys.stderr))
     if kind != config.transport.kind:
         warn(
             f'transport.kind = "{kind}" for this island: {profile.name} has no outbound network (docs/guides/spool.md)'

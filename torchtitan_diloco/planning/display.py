@@ -1,5 +1,6 @@
 """Print the planner's results."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 
 from rich import box
@@ -46,6 +47,7 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console, storage:
         f"interval, {size(plan.total_bytes)} in total",
         "Checkpoints": _saving(plan),
         "Run": f"{duration(plan.wall_s)}, {plan.node_hours:,.1f} node-hours",
+        "Shortest job": _shortest_jobs(plan),
         "Token budget": plan.tokens and f"{plan.tokens:.3g} tokens merged in {plan.steps:,} steps",
         "Hub CPU": plan.hub_core_s
         and f"{duration(plan.hub_core_s)} per sync interval, which keeps {plan.hub_core_s / plan.interval_s:,.1f} cores busy",
@@ -185,6 +187,14 @@ def _gpu_lines(plan: Estimate) -> Iterator[str]:
             verdicts.setdefault(_itemized(island.gpu_memory), []).append(f"island {island.id} {fits} {limit}")
     for items, islands in verdicts.items():
         yield f"GPU memory: {items}; {', '.join(islands)}"
+
+
+def _shortest_jobs(plan: Estimate) -> str:
+    """Describe the values for ``slurm.time_min``, which takes minutes."""
+    minutes = [math.ceil(island.shortest_job_s / 60) for island in plan.islands]
+    if len(set(minutes)) == 1:
+        return f"{minutes[0]} minutes"
+    return f"{', '.join(map(str, minutes))} minutes, by island"
 
 
 def _islands(plan: Estimate, width: int) -> Table:

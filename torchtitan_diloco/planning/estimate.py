@@ -16,6 +16,7 @@ from torchtitan_diloco.planning.model_size import known_shape
 from torchtitan_diloco.planning.resources import Bytes
 from torchtitan_diloco.planning.saving import saves
 from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Island, Scenario
+from torchtitan_diloco.planning.shortest_job import shortest_job_s
 from torchtitan_diloco.planning.throughput import overwritten_share, throughput
 from torchtitan_diloco.planning.timing import Timing, following_period_s, predict, rejoin_s, upload_rate
 from torchtitan_diloco.planning.traffic import merge_rules, traffic
@@ -49,6 +50,8 @@ class IslandEstimate:
     """Time from one checkpoint to the next, if saving took no time; 0 without checkpoints."""
     overwritten_steps: float = 0.0
     """The island's steps per sync of a fragment that the result overwrites."""
+    shortest_job_s: float = 0.0
+    """The shortest walltime that is worth a start, for ``slurm.time_min``."""
     fabric_s: float = 0.0
     """Time of a step's FSDP traffic between nodes at their line rate; 0 if that rate is not known."""
 
@@ -134,6 +137,7 @@ def estimate(scenario: Scenario) -> Estimate:
                 checkpoint_bytes=saving.nbytes,
                 save_period_s=round_s / saving.count if saving.count else 0.0,
                 overwritten_steps=steps_per_sync * overwritten_share(island, timing),
+                shortest_job_s=shortest_job_s(scenario, island, timing),
                 fabric_s=island.fabric_s,
             )
         )

@@ -29,6 +29,9 @@ BEGIN, END = "<diloco-commands>", "</diloco-commands>"
 
 def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[Command]:
     """Return the commands for the script's ``values``. Only a job's first call reads the configuration."""
+    time_s, time_min_s = map(
+        int, (values.get("backfill_s") or "0 0").split()
+    )  # not in the scripts before 0.9
     facts = Facts(
         job=values["job"],
         cluster=values["cluster"],
@@ -45,6 +48,8 @@ def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[
         drained=bool(values["drained"]),
         tries=int(values["tries"]),
         requeue=bool(values["requeue"]),
+        time_s=time_s,
+        time_min_s=time_min_s,
     )
     commands: list[Command] = []
     if values["state"]:
@@ -53,7 +58,7 @@ def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[
         file = None
         try:
             file, overrides = take_config_file(list(trainer))
-            state, commands = _first_state(Path(file), overrides, facts.nodes, values["ranks"])
+            state, commands = _first_state(Path(file), overrides, facts, values["ranks"])
         except UserError as error:
             return _refuse(error, Path(file) if file else None)
     commands += Supervisor(facts, state).decide()
@@ -61,12 +66,17 @@ def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[
 
 
 def _first_state(
-    file: Path, overrides: Sequence[str], nodes: Sequence[str], ranks_per_node: str
+    file: Path, overrides: Sequence[str], facts: Facts, ranks_per_node: str
 ) -> tuple[JobState, list[Command]]:
     config = load_config(file, overrides).with_model().one_island().config
     # torchrun also takes words such as "gpu". Sizes that fit one rank per node fit most layouts.
     ranks = int(ranks_per_node) if ranks_per_node.isdecimal() else 1
-    counts = node_counts(config, len(nodes), ranks)
+    nodes = facts.nodes
+    # A job in a gap may have fewer nodes than it has asked for. A user may also have resized the job by hand.
+    asked = (config.table_of(config.island.id) or config.slurm).nodes or 1
+    is_in_range = facts.time_s and node_counts(config, asked, ranks)[-1] <= len(nodes) <= asked
+    full = asked if is_in_range else len(nodes)
+    counts = node_counts(config, full, ranks)
     folder, checkpoints = folders_of(config)
     state = JobState(
         folder=folder,
@@ -77,7 +87,7 @@ def _first_state(
         healthy=list(nodes),
         start_up_s=start_up_limit_s(config),
     )
-    problem = min_nodes_problem(config, len(nodes), ranks)
+    problem = min_nodes_problem(config, full, ranks)
     return state, [("log", f"warning: {problem}")] if problem else []
 
 

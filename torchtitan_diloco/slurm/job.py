@@ -19,12 +19,16 @@ from torchtitan_diloco.slurm.restarts import node_counts
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A Slurm job request. ``config`` is the island's configuration; ``ranks`` is per node."""
+    """A Slurm job request. ``config`` is the island's configuration; ``ranks`` is per node.
+
+    With a ``time_min``, the job may start with that walltime, and on any of its `node_counts`.
+    """
 
     config: RunConfig
     profile: Profile
     nodes: int
     ranks: int
+    time_min: str = ""
 
     @classmethod
     def of_island(cls, config: RunConfig, profile: Profile) -> "Job":
@@ -51,6 +55,13 @@ class Job:
     def node_counts(self) -> tuple[int, ...]:
         """The numbers of nodes on which the job can train, largest first."""
         return node_counts(self.config, self.nodes, self.ranks)
+
+    @property
+    def node_range(self) -> str:
+        """The value of ``--nodes``. A range stays within the queue's limits."""
+        allowed = min((queue.min_nodes for queue in self._fitting()), default=1)
+        least = min(count for count in self.node_counts if count >= allowed) if self.time_min else self.nodes
+        return f"{least}-{self.nodes}" if least < self.nodes else str(self.nodes)
 
     @property
     def account(self) -> str:

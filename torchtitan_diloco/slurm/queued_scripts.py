@@ -26,6 +26,8 @@ TAKE_NEWER = (
 )
 DRAINED = "drained"
 EXTENDED = "extended"
+USED = "used"
+"""``logs/JOB.used`` has the seconds of a job's short starts so far."""
 DRAIN_REASON = "drained by its user\n"
 """The text of a drained island's stop file."""
 COMMAND_LINE = "the settings on the command line"
@@ -115,7 +117,7 @@ def forget_others(logs: Path, jobs: Iterable[client.Queued]) -> None:
     queued = {str(job.number) for job in jobs}
     for file in logs.iterdir():
         if (
-            file.suffix[1:] in ("next", "sbatch", DRAINED, EXTENDED)
+            file.suffix[1:] in ("next", "sbatch", DRAINED, EXTENDED, USED)
             and file.stem.isdigit()
             and file.stem not in queued
         ):

@@ -24,7 +24,7 @@ from torchtitan_diloco.slurm.containers import (
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.nodes import folder_of, left_out
-from torchtitan_diloco.slurm.queued_scripts import TAKE_NEWER
+from torchtitan_diloco.slurm.queued_scripts import TAKE_NEWER, size_fields
 
 TEMPLATE = Path(assets.__file__).parent / "slurm" / "island.sbatch"
 """Link to ``slurm/island.sbatch``, so that the installed package includes the script."""
@@ -103,6 +103,7 @@ def script_of(
         f"requeue={'yes' if job.wanted.requeue else ''}",
         f"suffix={shlex.quote(job.site.address_suffix)}",
         f"keep_caches={'yes' if job.wanted.keep_compile_cache else ''}",
+        *_backfill(job),
         "",
         *TAKE_NEWER,
         *([] if any(option.startswith("--output=") for option in job.wanted.directives) else LOG),
@@ -117,6 +118,14 @@ def script_of(
         "",
     ]
     return "\n".join(lines) + "\n" + common()
+
+
+def _backfill(job: Job) -> Iterator[str]:
+    """Yield the lines that tell a job what it has asked for, because Slurm keeps only what it has granted."""
+    if job.time_min:
+        yield f"backfill_s='{seconds(job.time)} {seconds(job.time_min)}'"
+        yield f"backfill_time={shlex.quote(f'TimeLimit={job.time}')}"
+        yield f"backfill_size=({shlex.join(size_fields(job.node_range))})"
 
 
 def head(job: Job, comments: Sequence[str], settings: Sequence[str], mounts: Iterable[Mount]) -> list[str]:
@@ -158,12 +167,15 @@ def directives(job: Job) -> Iterator[str]:
     yield "--output=/dev/null"
     for name, value in {
         "account": job.account, "partition": job.partition, "qos": job.qos, "constraint": site.constraint,
-        "time": job.time,
+        "time": job.time, "time-min": job.time_min,
     }.items():  # fmt: skip
         if value:
             yield f"--{name}={value}"
-    yield f"--nodes={job.nodes}"
-    yield "--ntasks-per-node=1"
+    yield f"--nodes={job.node_range}"
+    if (
+        "-" not in job.node_range
+    ):  # with it, Slurm 22.05 grants only the least of a range; one task is the default
+        yield "--ntasks-per-node=1"
     if len(job.node_counts) > 1:
         yield "--no-kill"  # keep the allocation when a node fails
     if site.cpus_per_task:
@@ -180,7 +192,7 @@ def directives(job: Job) -> Iterator[str]:
         yield f"--mem={site.mem}"
     if site.exclusive:
         yield "--exclusive"
-    whole_s = seconds(job.time) or 4 * site.signal_margin_s
+    whole_s = seconds(job.time_min or job.time) or 4 * site.signal_margin_s
     yield f"--signal=B:USR1@{min(site.signal_margin_s, whole_s // 4)}"  # capped, or a short job would drain at startup
     yield from ["--requeue"] if job.wanted.requeue else ["--no-requeue", "--dependency=singleton"]
     yield from site.directives

@@ -5,6 +5,7 @@ Python may exist only inside the job's container, and Slurm's commands only outs
 """
 
 import json
+import math
 import signal
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import STARTS, WAITED, Progress, read_progress, record
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, EXTENDED
 from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
+from torchtitan_diloco.slurm.short_jobs import has_time_left
 
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""
@@ -29,6 +31,8 @@ MIN_WAIT_S = 600
 """A wait for other islands counts as at least this long, which limits the number of requeues."""
 LIMIT_S = 60
 """SIGTERM this close to the end of the walltime means the time limit, and not a cancellation or preemption."""
+TOO_SHORT = ("walltime.slack_s: the whole job", "walltime.margin_s: the whole job")
+"""How the trainer's refusal of a job begins that has no time for a step."""
 HUNG_START_UP = 128 + signal.SIGALRM
 """Exit code of a step that the script has ended because it did not start in time."""
 
@@ -44,6 +48,7 @@ class Facts:
         launched: Whether a step has run since the previous call. ``step_code`` is its exit code.
         warned: Whether any signal has asked the job to end. ``terminated`` is SIGTERM, and ``drained`` SIGUSR2.
         tries, requeue: ``slurm.tries`` and ``slurm.requeue``.
+        time_s, time_min_s: The walltimes that a job with ``slurm.backfill`` has asked for; otherwise 0.
     """
 
     job: str
@@ -61,6 +66,8 @@ class Facts:
     drained: bool = False
     tries: int = 3
     requeue: bool = False
+    time_s: int = 0
+    time_min_s: int = 0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -92,6 +99,7 @@ class JobState:
     hub_waits: int = 0
     has_faulty_node: bool = False
     waits_for_hub: bool = False
+    has_tried_to_shrink: bool = False
     seen: dict[str, int] = field(default_factory=dict)
 
 
@@ -158,10 +166,21 @@ class Supervisor:
         if progress.jobs >= self._facts.tries:
             self._give_up_without_progress(EXIT_FAILED, progress)
             return
+        state = self._state
+        state.healthy = [node for node in state.healthy if node in self._facts.nodes]
+        size = self._fitting_size()
+        if size < len(state.healthy) and not state.has_tried_to_shrink:
+            state.has_tried_to_shrink = True
+            self._do("log", f"the model cannot be sharded over {len(state.healthy)} nodes; keeping {size}")
+            self._do("shrink_job", size)
+            return
         self._count_start(progress)
         files = [self._lease, *(self._bad_nodes / node for node in self._state.healthy)]
         self._state.seen = {file.name: modified for file in files if (modified := _modified(file))}
-        self._launch(len(self._state.healthy), progress.step, restore_cache=not progress.jobs)
+        self._launch(size, progress.step, restore_cache=not progress.jobs)
+
+    def _fitting_size(self) -> int:
+        return next(count for count in self._state.node_counts if count <= len(self._state.healthy))
 
     def _after_step(self) -> None:
         island = read_state(self._folder)
@@ -180,6 +199,9 @@ class Supervisor:
             self._after_wait(
                 self._record_outage("the island has trained in this run, but now cannot join it", island)
             )
+        elif island.state == "fatal" and island.reason.startswith(TOO_SHORT) and self._is_short():
+            self._do("log", island.reason)
+            self._end_at_limit(EXIT_USAGE, island.reason)
         elif island.state == "fatal" and not self._may_pass(island):
             self._give_up(EXIT_USAGE, island.reason)
         elif island.state == "fatal":
@@ -189,7 +211,7 @@ class Supervisor:
             self._after_wait(self._record_wait_for_islands(island))
         else:
             self._do("log", f"ended at step {self._progress().step}")
-            self._end_job(EXIT_RESUMABLE)
+            self._end_at_limit(EXIT_RESUMABLE)
 
     def _after_finish(self) -> None:
         """End the chain, unless `slurm submit` has given the next job another length of the run."""
@@ -229,7 +251,10 @@ class Supervisor:
                     else f"exited with {facts.step_code}"
                 )
                 self._do(CRASHED, f"its trainer {how}; see the job's log")
-            self._end_job(EXIT_FAILED, found_faulty_node=faulty)
+            if self._must_end() and not faulty:
+                self._end_at_limit(EXIT_FAILED)
+            else:
+                self._end_job(EXIT_FAILED, found_faulty_node=faulty)
 
     def _report_hung_start_up(self, step: int) -> None:
         """Write the `error` event that the island could not write itself."""
@@ -331,7 +356,7 @@ class Supervisor:
         elif wait.is_hopeless:
             self._do("log", wait.verdict)
         elif must_end and not wait.may_fill_walltime:
-            self._end_job(EXIT_RESUMABLE)
+            self._end_at_limit(EXIT_RESUMABLE)
             return
         else:
             self._requeue(EXIT_RESUMABLE, wait.minutes)
@@ -354,14 +379,46 @@ class Supervisor:
         self._state.waits_for_hub = False
         progress = self._progress()
         if self._must_end():
-            self._end_job(EXIT_RESUMABLE)
+            self._end_at_limit(EXIT_RESUMABLE)
             return
         self._count_start(progress)
-        size = next(count for count in self._state.node_counts if count <= len(self._state.healthy))
-        self._launch(size, progress.step, restore_cache=True)
+        self._launch(self._fitting_size(), progress.step, restore_cache=True)
 
     def _must_end(self) -> bool:
         return self._facts.warned or self._stop.exists() or not has_time(self._left_s, self._walltime_s)
+
+    def _is_short(self) -> bool:
+        """Return whether the job has started in a gap of the schedule, with less time than it has asked for."""
+        facts = self._facts
+        return bool(facts.time_s and self._state.end) and self._walltime_s + facts.time_min_s <= facts.time_s
+
+    def _end_at_limit(self, code: int, reason: str = "") -> None:
+        """End a job whose time is up. A short one requeues itself, so that it does not use up the chain."""
+        facts = self._facts
+        is_cancelled = facts.terminated and self._left_s >= LIMIT_S
+        if self._is_short() and not is_cancelled and not self._stop.exists():
+            self._requeue_short_job(code)
+        self._end_job(code, reason)
+
+    def _requeue_short_job(self, code: int) -> None:
+        facts = self._facts
+        limits = {"time_s": facts.time_s, "time_min_s": facts.time_min_s}
+        if not has_time_left(self._folder / "logs", facts.job, spent_s=self._walltime_s, **limits):
+            self._do("log", "this job has now had its slurm.time, in several short starts")
+            return
+        self._do("log", f"this start had {self._walltime_s} s of the job's {facts.time_s} s (slurm.backfill)")
+        progress = self._progress()
+        if progress.step != self._state.launch_step:
+            self._requeue(code, 0)
+            return
+        if progress.jobs:
+            record(self._folder, WAITED, facts.job)  # the gap was too short, which is no failure of the chain
+        minutes = min(math.ceil(2 * self._walltime_s / 60), facts.time_s // 60)
+        self._do(
+            "log",
+            f"it has left no new checkpoint, so the next one needs {minutes} minutes; raise slurm.time_min",
+        )
+        self._requeue(code, 0, f"TimeMin={minutes}")
 
     def _end_job(self, code: int, reason: str = "", found_faulty_node: bool = False) -> None:
         """End this job, and arrange for the next one."""
@@ -382,12 +439,12 @@ class Supervisor:
                 self._do("update_successors", f"begins in {minutes} minutes", _start_time(minutes))
         self._do("exit", code)
 
-    def _requeue(self, code: int, minutes: int) -> None:
+    def _requeue(self, code: int, minutes: int, *changes: str) -> None:
         """Requeue this job. The commands after this one run only if Slurm refuses."""
         excluded = (
             [f"ExcNodeList={','.join(left_out(self._bad_nodes))}"] if self._state.has_faulty_node else []
         )
-        self._do("requeue_job", code, *([_start_time(minutes)] if minutes else []), *excluded)
+        self._do("requeue_job", code, *([_start_time(minutes)] if minutes else []), *excluded, *changes)
 
     def _launch(self, size: int, step: int, restore_cache: bool) -> None:
         """Start a step. Without ``restore_cache`` it compiles again, in case a bad kernel prevented a checkpoint."""

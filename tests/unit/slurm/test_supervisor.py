@@ -10,7 +10,10 @@ import pytest
 from tests.helpers.fake_slurm import RUN
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.diloco import WalltimeConfig
 from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED
 from torchtitan_diloco.slurm import nodes
@@ -415,3 +418,56 @@ def test_only_a_missing_file_system_is_waited_for(file: str, command: str, tmp_p
 def test_only_a_crash_that_ends_the_job_is_reported() -> None:
     assert "exited with 137" in once().crash(code="137").answer[CRASHED][0]
     assert CRASHED not in Job().crash(saved=1).answer | Job().end("resume", saved=2).answer
+
+
+# ---- slurm.backfill ----------------------------------------------------------------------------------------------------
+
+HOUR = 3600
+
+
+def in_gap(*settings: str, gap_s: int = HOUR, **values: str) -> Job:
+    """A job that has asked for a day on four nodes, and for at least half an hour."""
+    return Job("--slurm.nodes", "4", *settings, end=str(BEGIN + gap_s), backfill_s=f"{DAY} 1800", **values)
+
+
+def test_a_short_job_requeues_itself_until_it_has_had_its_time() -> None:
+    ends = [in_gap(gap_s=7 * HOUR).end("resume", saved=step).answer for step in (1, 2, 3, 4)]
+    assert [end.get("requeue_job") for end in ends] == [["75"], ["75"], ["75"], None]
+    assert not any("give_up" in end or "cancel_successors" in end for end in ends)
+
+
+def test_a_job_that_got_its_whole_time_makes_way_for_the_next() -> None:
+    assert "requeue_job" not in in_gap(gap_s=DAY - 600).end("resume", saved=1).answer
+
+
+@pytest.mark.parametrize("how", ["terminated", "drained"])
+def test_a_short_job_that_is_cancelled_or_drained_stays_away(how: str) -> None:
+    assert "requeue_job" not in in_gap().end("resume", saved=1, warned="1", **{how: "1"}).answer
+
+
+@pytest.mark.parametrize("state", ["resume", "running", "fatal"])
+def test_gaps_without_a_checkpoint_ask_for_more_time_and_do_not_stop_the_chain(state: str) -> None:
+    reason = ""
+    if state == "fatal":
+        with pytest.raises(UserError) as refusal:
+            Walltime(WalltimeConfig(minutes=1, margin_s=100), ISLAND, {})
+        reason = str(refusal.value)
+    for _ in range(5):
+        answer = in_gap().end(state, reason, after_s=HOUR - 100, warned="1").answer
+        assert answer["requeue_job"][1:] == ["TimeMin=120"] and "give_up" not in answer
+
+
+def test_a_short_job_still_stops_the_chain_for_crashes_and_wrong_settings() -> None:
+    ends = [in_gap("--slurm.restarts", "0").crash().answer for _ in range(3)]
+    assert ["give_up" in end for end in ends] == [False, False, True]
+    assert not any("requeue_job" in end for end in ends)
+    assert in_gap().end("fatal", "why").answer["give_up"] == ["2", "why"]
+
+
+@pytest.mark.parametrize("left", ["a b", "a b c"])
+def test_a_job_gives_back_the_nodes_that_do_not_fit_or_keeps_them_as_spares(left: str) -> None:
+    batch = ("--training.local_batch_size", "1", "--training.global_batch_size", "16")
+    job = in_gap("--slurm.min_nodes", "2", *batch, nodes="a b c")
+    assert job.answer["shrink_job"] == ["2"] and "launch" not in job.answer
+    assert job._ask(nodes=left).answer["launch"] == ["a", "b"]
+    assert job.environment[FEWER_NODES].startswith("on 2 of 4 nodes")

@@ -406,7 +406,14 @@ class SlurmConfig:
     restarts: int = 3
     """Consecutive restarts inside a job that may leave no new checkpoint; 0 = a crash or a hang ends the job."""
     min_nodes: int | None = None
-    """Fewest nodes on which a job continues after nodes die or fail preflight; absent = it needs all of its nodes."""
+    """Fewest nodes on which a job continues after nodes die or fail preflight, and with `backfill`, on which it starts;
+    absent = it needs all of its nodes."""
+    backfill: bool = False
+    """Let a job start in a gap of the schedule, with as little as `time_min` and as few as `min_nodes`. Such a job requeues
+    itself until it has had its `time`."""
+    time_min: str = ""
+    """Shortest walltime of a job with `backfill`, D-HH:MM:SS or HH:MM:SS; "" = the shortest job that `plan` predicts for
+    links of 1 Gbit/s."""
     keep_compile_cache: bool = True
     """Carry compiled kernels from each job to the next, in the island's folder."""
     requeue: bool = False

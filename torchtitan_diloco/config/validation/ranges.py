@@ -267,9 +267,12 @@ RANGES: dict[str, Range] = {
     "slurm.account": ONE_WORD,
     "slurm.partition": ONE_WORD,
     "slurm.qos": ONE_WORD,
-    "slurm.time": Range(
-        lambda v: not v or (bool(times.seconds(v)) and not CONTROL.search(v)),
-        "a walltime of more than 0, D-HH:MM:SS or HH:MM:SS",
+    **dict.fromkeys(
+        ("slurm.time", "slurm.time_min"),
+        Range(
+            lambda v: not v or (bool(times.seconds(v)) and not CONTROL.search(v)),
+            "a walltime of more than 0, D-HH:MM:SS or HH:MM:SS",
+        ),
     ),
     "slurm.nodes": AT_LEAST_1,
     "slurm.ranks": AT_LEAST_1,

@@ -1,0 +1,93 @@
+"""A job that would wait behind a reservation trains in the gap before it, beside an island that has a long job."""
+
+import time
+from collections.abc import Iterator
+from datetime import datetime
+
+import pytest
+
+from harness.hub_islands import RUN
+from harness.real_run import write_config
+from tests.helpers.hub_process import HubProcess
+from tests.helpers.lighthouse_process import LighthouseProcess
+from tests.helpers.timeouts import HANG_S
+from tests.slurm.cluster import Cluster
+from tests.slurm.login_node import LoginNode
+from torchtitan_diloco.data.auditing.run_audit import audit_run
+
+GAP_S = 270
+SETTINGS = (
+    *("--semi_sync.sync_every", "8", "--model.n_layers", "1", "--training.steps", "100000"),
+    *("--training.local_batch_size", "1", "--training.global_batch_size", "4"),  # for 1, 2 or 4 nodes
+    *("--island.found_after_s", "1", "--slurm.time", "2:00:00"),
+)
+
+
+@pytest.fixture
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("gap"), size=4)
+    yield cluster
+    cluster.stop()
+
+
+@pytest.fixture
+def meeting(request: pytest.FixtureRequest, tmp_path) -> Iterator[tuple[str, ...]]:
+    """The settings with which the islands meet."""
+    if request.param == "lighthouse":
+        with LighthouseProcess(tmp_path) as lighthouse:
+            yield "--transport.kind", "gloo", "--lighthouse.address", lighthouse.address
+        return
+    hub = HubProcess(tmp_path, heartbeat_timeout_s=30.0, save_interval_s=3600.0)
+    hub.start()
+    yield "--semi_sync.method", "decoupled", "--transport.kind", "hub", "--transport.urls", f'["{hub.url}"]'
+    hub.kill()
+
+
+@pytest.mark.timed
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("meeting, idle", [("hub", 2), ("lighthouse", 3)], indirect=["meeting"])
+def test_a_job_trains_in_the_gap_before_a_reservation_and_keeps_its_chain(
+    site, meeting, idle, corpus, tmp_path_factory
+):
+    logins = []
+    for island in range(2):
+        write_config(home := tmp_path_factory.mktemp("home"), corpus)
+        logins.append(LoginNode(home, site, island, (*meeting, *SETTINGS), no_proxy="127.0.0.1"))
+    staying, visiting = (login.run(RUN) for login in logins)
+    (steady,) = logins[0].submit(
+        RUN, f"--slurm.directives=--nodelist={site.nodes[0]}", "--slurm.directives=--exclusive"
+    )
+    site.until(lambda: site.jobs()[steady] == "RUNNING")
+    for node in site.nodes[1 + idle :]:
+        site("scontrol", "update", f"NodeName={node}", "State=DRAIN", "Reason=repair")
+    begin = int(time.time()) + GAP_S
+    place = (f"StartTime={datetime.fromtimestamp(begin).isoformat()}", f"Nodes={','.join(site.nodes[1:])}")
+    site("scontrol", "create", "reservation", "Users=root", "Duration=1-00:00:00", *place)
+
+    (waiting,) = logins[1].submit(RUN, "--slurm.nodes", "2")
+    site.until(lambda: site.job(waiting)["Reason"] != "None")
+    assert site.jobs()[waiting] == "PENDING", "without backfill"
+    shapes = ("--slurm.nodes", "4", "--slurm.min_nodes", "2", "--slurm.backfill", "--slurm.time_min", "3")
+    logins[1].submit(RUN, *shapes, chain=2)
+    site.until(lambda: len(site.jobs()) == 3)
+    first, second = sorted(site.jobs().keys() - {steady})
+
+    site.until(lambda: visiting.steps(first), HANG_S)
+    assert ("cannot be sharded over 3 nodes; keeping 2" in visiting.log(first)) == (idle == 3)
+    assert site.job(first)["NumNodes"] == "2" and len(visiting.ranks()) == 2
+    limit = datetime.fromisoformat(site.job(first)["EndTime"]).timestamp()
+    site.until(lambda: site.jobs()[first] == "PENDING", GAP_S)
+    assert visiting.events(1, "job")[-1]["t"] < limit <= begin and "TIME LIMIT" not in visiting.log(first)
+    assert visiting.state(1)["state"] == "resume" and visiting.state(1)["step"] == visiting.reached(first)
+
+    assert site.jobs() == {steady: "RUNNING", first: "PENDING", second: "PENDING"}
+    if idle == 2:  # this Slurm has no database, and so takes no update of a job that has shrunk
+        assert [site.job(first)[field] for field in ("TimeLimit", "NumNodes")] == ["02:00:00", "2-4"]
+    merged = [e["round"] for e in staying.events(0, "round") if e["committed"] and 1 in e["participants"]]
+    ours, theirs = staying.digests(0), visiting.digests(1)
+    common = ours.keys() & theirs.keys()
+    assert len(common.intersection(merged)) >= 2 and all(ours[slot] == theirs[slot] for slot in common)
+    for login in logins:
+        login.slurm("drain", RUN)
+    site.until(lambda: not site.jobs(), HANG_S)
+    assert audit_run([staying.path, visiting.path]).problems == []

@@ -1,0 +1,82 @@
+"""The options with which `slurm submit` lets a job start in a gap of the schedule."""
+
+import json
+import math
+from pathlib import Path
+
+import pytest
+
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.cli.backfill import ASSUMED_WAN
+from torchtitan_diloco.slurm.queued_scripts import options
+
+RUN = """
+model = { name = "qwen3", flavor = "14B" }
+semi_sync = { method = "diloco", num_islands = 2, sync_every = 10 }
+transport = { kind = "hub", urls = ["https://hub.test"] }
+slurm = { nodes = 8, time = "24:00:00", backfill = true }
+"""
+
+
+@pytest.fixture
+def submit(tmp_path, monkeypatch, capsys):
+    """submit(*settings) -> the options of the script, or with ``code`` the error."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    Path("run.toml").write_text(RUN)
+    Path("sites").mkdir()
+    Path("sites/bare.toml").write_text('gpus_per_node = 4\ngpu = "H100"\n')
+
+    def submit(*settings, code=0):
+        assert (
+            dispatch(["slurm", "submit", "run.toml", "--site=bare", "--island=1", "--dry-run", *settings])
+            == code
+        )
+        script, errors = capsys.readouterr()
+        return errors if code else {name: values[-1][1:] for name, values in options(script).items()}
+
+    return submit
+
+
+def test_the_shortest_job_is_that_of_plan_and_outlasts_two_rejoins(submit, capsys):
+    assert dispatch(["plan", "run.toml", "--site=bare", f"--wan={ASSUMED_WAN}", "--json"]) == 0
+    island = json.loads(capsys.readouterr().out)["islands"][1]
+    minutes = int(submit()["--time-min"])
+    assert minutes == math.ceil(island["shortest_job_s"] / 60) and 2 * island["rejoin_s"] < 60 * minutes
+    assert int(submit("--model.flavor=0.6B")["--time-min"]) < minutes
+    assert submit("--slurm.time=30:00")["--time-min"] == "30:00"
+
+
+def test_only_backfill_makes_min_nodes_a_range(submit):
+    fewer = ("--slurm.min_nodes=3", "--training.local_batch_size=1", "--training.global_batch_size=32")
+    found = submit(*fewer)
+    assert found["--nodes"] == "4-8" and "--ntasks-per-node" not in found
+    found = submit(*fewer, "--slurm.backfill=false")
+    assert found["--nodes"] == "8" and "--time-min" not in found
+    with open("sites/bare.toml", "a") as profile:
+        profile.write('partition = "big"\nqueues = [{ partition = "big", min_nodes = 6 }]\n')
+    assert submit("--slurm.min_nodes=3")["--nodes"] == "6-8"
+
+
+def test_the_warning_leaves_the_shortest_job_time_to_train(submit):
+    assert submit("--slurm.time_min=8:00")["--signal"] == "B:USR1@120"
+
+
+@pytest.mark.parametrize(
+    "settings, error",
+    [
+        (["--slurm.time_min=soon"], "slurm.time_min: must be a walltime"),
+        (["--slurm.time_min=2-00:00:00"], "slurm.time_min (2-00:00:00) is more than the walltime"),
+        (["--slurm.time_min=10", "--slurm.backfill=false"], "slurm.time_min has no effect"),
+        (["--slurm.time="], "set slurm.time"),
+        (["--slurm.directives=--time=5"], "the directive --time=5 would override it"),
+    ],
+)
+def test_settings_that_cannot_take_effect_are_refused(submit, settings, error):
+    assert error in submit(*settings, code=2)
+
+
+def test_an_unknown_gpu_needs_a_time_min(submit):
+    Path("sites/bare.toml").write_text('gpu = "new"\n')
+    assert "slurm.time_min: set it" in submit(code=2)
+    assert submit("--slurm.time_min=90")["--time-min"] == "90"

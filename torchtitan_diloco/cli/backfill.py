@@ -1,0 +1,60 @@
+"""Choose the shortest walltime of a job that may start in a gap of Slurm's schedule."""
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+from torchtitan_diloco.config.parsing.times import seconds
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.planning.link import parse_link
+from torchtitan_diloco.planning.scenario import build_scenario
+from torchtitan_diloco.planning.shortest_job import shortest_job_s
+from torchtitan_diloco.planning.timing import predict
+from torchtitan_diloco.slurm.job import Job
+
+ASSUMED_WAN = "1Gbit,50ms"
+"""The run's file does not describe its links."""
+_OWN_OPTIONS = ("--time", "-t", "--nodes", "-N", "--ntasks", "-n")
+"""The beginnings of the sbatch options that would override the job's choice of time and nodes."""
+
+
+def with_time_min(job: Job, run: RunConfig, file: Path, note: Callable[[str], None]) -> Job:
+    """Return the job with ``slurm.time_min``, or else with the shortest job that `plan` predicts. Raises UserError."""
+    whole_s = seconds(job.time)
+    if not whole_s:
+        raise UserError(
+            f"slurm.backfill: the profile of {job.profile.name} has no time limit here; set slurm.time"
+        )
+    for option in (*job.site.directives, *job.wanted.directives):
+        if option.startswith(_OWN_OPTIONS):
+            raise UserError(
+                f"slurm.backfill: the directive {option} would override it; use slurm.time, slurm.time_min, "
+                "slurm.nodes and slurm.min_nodes instead"
+            )
+    if given := job.wanted.time_min:
+        if (seconds(given) or 0) > whole_s:
+            raise UserError(f"slurm.time_min ({given}) is more than the walltime of {job.time}; lower it")
+        return replace(job, time_min=given)
+    minutes = math.ceil(_predicted_s(job, run, file) / 60)
+    predicted = f"slurm.backfill: with links of {ASSUMED_WAN}, a useful job takes at least {minutes} minutes"
+    remedy = 'for your own links, set slurm.time_min to the "Shortest job" of `plan --wan`'
+    if 60 * minutes >= whole_s:
+        note(f"{predicted}, so each job waits for its whole walltime of {job.time}; {remedy}")
+        return replace(job, time_min=job.time)
+    note(f"{predicted}; {remedy}")
+    return replace(job, time_min=str(minutes))
+
+
+def _predicted_s(job: Job, run: RunConfig, file: Path) -> float:
+    try:
+        scenario = build_scenario(
+            with_cooldown(run), [parse_link(ASSUMED_WAN)], near=file, site=job.profile.name
+        )
+    except UserError as error:
+        raise UserError(
+            f'slurm.time_min: set it to the "Shortest job" of `plan`, which cannot predict that by itself here ({error})'
+        ) from None
+    return shortest_job_s(scenario, scenario.islands[job.config.island.id], predict(scenario))

@@ -1,0 +1,21 @@
+"""Count the time of a job that starts in gaps of the schedule, so that it lasts as long as a whole job would."""
+
+from pathlib import Path
+
+from torchtitan_diloco.slurm.queued_scripts import USED, read_text
+
+
+def has_time_left(logs: Path, job: str, *, spent_s: int, time_s: int, time_min_s: int) -> bool:
+    """Add a start of ``spent_s`` to a job's total, and return whether the rest of ``time_s`` is worth another.
+
+    If it is not, the count begins again, for a job that requeues itself anyway. Raises OSError.
+    """
+    file = logs / f"{job}.{USED}"
+    earlier = read_text(file).strip()
+    total_s = spent_s + (int(earlier) if earlier.isdecimal() else 0)
+    if total_s + time_min_s > time_s:
+        file.unlink(missing_ok=True)
+        return False
+    logs.mkdir(exist_ok=True)
+    file.write_text(f"{total_s}\n")
+    return True
