@@ -82,6 +82,7 @@ nav:
       - Hub: guides/hub.md
       - Spool: guides/spool.md
       - Slurm: guides/slurm.md
+      - Spot instances: guides/spot.md
       - Change a running run: guides/changes.md
       - Large models: guides/large-models.md
   - Guides to operation:
