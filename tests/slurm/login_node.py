@@ -78,11 +78,17 @@ class LoginNode:
         assert first is not None, said
         return [int(first[1]) + i for i in range(chain)]
 
-    def sbatch(self, name: str, *arguments: str, script: Path = REPO / "slurm" / "island.sbatch") -> int:
+    def sbatch(
+        self,
+        name: str,
+        *arguments: str,
+        script: Path = REPO / "slurm" / "island.sbatch",
+        prefix: Sequence[str] = (),
+    ) -> int:
         """The number of a job of the island made with the plain file."""
         words = ("trial.toml", str(self.island), "--job.name", name, *self._settings, *arguments)
         log = f"--output={self.folder}/plain-%j.log"
-        return int(self("sbatch", "--parsable", log, str(script), *words).split()[-1])
+        return int(self(*prefix, "sbatch", "--parsable", log, str(script), *words).split()[-1])
 
     def run(self, name: str) -> "SlurmRun":
         return SlurmRun(self, name)
