@@ -319,10 +319,10 @@ requeue_job() {
     scontrol requeue "$SLURM_JOB_ID" && for _ in {1..60}; do [ -n "$terminated" ] || { sleep 1; } 2>/dev/null; done
     [ -n "$terminated" ] || { log "the job cannot requeue itself here"; return; }
     log "requeued${2:+, with ${*:2}}"
-    # shellcheck disable=SC2154 # `slurm submit` sets these with slurm.backfill
-    if [ -n "${backfill_s:-}" ]; then # the job would otherwise never get more than it had this time
+    record_job # now, because Slurm may kill this script while an update waits
+    trap - EXIT
+    if [ -n "${backfill_time:-}" ]; then # the job would otherwise never get more than it had this time
         update_job "$SLURM_JOB_ID" "$backfill_time" || log "Slurm refuses $backfill_time, so the job stays short"
-        update_job "$SLURM_JOB_ID" "${backfill_size[@]}"
     fi
     [ $# = 1 ] || update_job "$SLURM_JOB_ID" "${@:2}" # accepted for a completing job, not a running one
     exit "$1"

@@ -62,7 +62,15 @@ def test_a_job_trains_in_the_gap_before_a_reservation_and_keeps_its_chain(
         site("scontrol", "update", f"NodeName={node}", "State=DRAIN", "Reason=repair")
     begin = int(time.time()) + GAP_S
     place = (f"StartTime={datetime.fromtimestamp(begin).isoformat()}", f"Nodes={','.join(site.nodes[1:])}")
-    site("scontrol", "create", "reservation", "Users=root", "Duration=1-00:00:00", *place)
+    site(
+        "scontrol",
+        "create",
+        "reservation",
+        "ReservationName=maintenance",
+        "Users=root",
+        "Duration=1-00:00:00",
+        *place,
+    )
 
     (waiting,) = logins[1].submit(RUN, "--slurm.nodes", "2")
     site.until(lambda: site.job(waiting)["Reason"] != "None")
@@ -78,11 +86,17 @@ def test_a_job_trains_in_the_gap_before_a_reservation_and_keeps_its_chain(
     limit = datetime.fromisoformat(site.job(first)["EndTime"]).timestamp()
     site.until(lambda: site.jobs()[first] == "PENDING", GAP_S)
     assert visiting.events(1, "job")[-1]["t"] < limit <= begin and "TIME LIMIT" not in visiting.log(first)
-    assert visiting.state(1)["state"] == "resume" and visiting.state(1)["step"] == visiting.reached(first)
+    state = visiting.state(1)
+    assert state["state"] == "resume" and state["step"] >= visiting.reached(first)  # it may skip a number
+    assert (visiting.island(1) / f"checkpoint/step-{state['step']}/complete.json").exists()
 
     assert site.jobs() == {steady: "RUNNING", first: "PENDING", second: "PENDING"}
     if idle == 2:  # this Slurm has no database, and so takes no update of a job that has shrunk
-        assert [site.job(first)[field] for field in ("TimeLimit", "NumNodes")] == ["02:00:00", "2-4"]
+        assert site.job(first)["TimeLimit"] == "02:00:00"
+        site("scontrol", "update", f"NodeName={site.nodes[3]}", "State=RESUME")
+        site.until(lambda: site.state(site.nodes[3]) == "IDLE")
+        site("scontrol", "delete", "ReservationName=maintenance")
+        site.until(lambda: "cannot be sharded over 3 nodes" in visiting.log(first))  # it got more than before
     merged = [e["round"] for e in staying.events(0, "round") if e["committed"] and 1 in e["participants"]]
     ours, theirs = staying.digests(0), visiting.digests(1)
     common = ours.keys() & theirs.keys()

@@ -84,14 +84,13 @@ def updates(old: str, new: str) -> list[str] | None:
         value = wanted.get(name, [_WHEN_ABSENT.get(name, "")])[-1]
         if not _PLAIN_VALUE.fullmatch(value):
             return None
-        fields += size_fields(value[1:]) if name == "--nodes" else [UPDATABLE[name] + value]
+        if name != "--nodes":
+            fields.append(UPDATABLE[name] + value)
+        elif (count := value[1:]).isdecimal():  # Slurm would otherwise keep the old maximum, tasks and CPUs
+            fields += [f"NumNodes={count}-{count}", f"NumTasks={count}", f"NumCPUs={count}"]
+        else:  # a number of tasks would pin a range to one size
+            return None
     return fields
-
-
-def size_fields(nodes: str) -> list[str]:
-    """Return the ``FIELD=VALUE`` for a value of ``--nodes``. Slurm would otherwise keep the old maximum, tasks and CPUs."""
-    least, _, most = nodes.partition("-")
-    return [f"NumNodes={least}-{most or least}", f"NumTasks={least}", f"NumCPUs={least}"]
 
 
 def joins_same_run(one: str, other: str) -> bool:

@@ -24,7 +24,7 @@ from torchtitan_diloco.slurm.containers import (
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.nodes import folder_of, left_out
-from torchtitan_diloco.slurm.queued_scripts import TAKE_NEWER, size_fields
+from torchtitan_diloco.slurm.queued_scripts import TAKE_NEWER
 
 TEMPLATE = Path(assets.__file__).parent / "slurm" / "island.sbatch"
 """Link to ``slurm/island.sbatch``, so that the installed package includes the script."""
@@ -121,11 +121,10 @@ def script_of(
 
 
 def _backfill(job: Job) -> Iterator[str]:
-    """Yield the lines that tell a job what it has asked for, because Slurm keeps only what it has granted."""
+    """Yield the lines that tell a job the times that it has asked for, because Slurm keeps only what it has granted."""
     if job.time_min:
         yield f"backfill_s='{seconds(job.time)} {seconds(job.time_min)}'"
         yield f"backfill_time={shlex.quote(f'TimeLimit={job.time}')}"
-        yield f"backfill_size=({shlex.join(size_fields(job.node_range))})"
 
 
 def head(job: Job, comments: Sequence[str], settings: Sequence[str], mounts: Iterable[Mount]) -> list[str]:

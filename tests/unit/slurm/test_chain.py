@@ -459,3 +459,10 @@ def test_two_runs_of_one_file_that_have_trained_go_on_apart(slurm, monkeypatch, 
     assert dispatch([*command, "--transport.urls", "https://hub.test:2"]) == 0 and len(slurm.jobs) == 4
     assert dispatch(["slurm", "cancel", "../run.toml"]) == 0 and list(slurm.jobs) == [1, 2, 3]
     assert "has jobs of this run too" in capsys.readouterr().err
+
+
+def test_another_range_of_nodes_replaces_the_jobs(slurm):
+    backfill = ("--slurm.backfill", "--slurm.time=1:00:00", "--slurm.time_min=30", "--slurm.min_nodes=1")
+    slurm.submit(*backfill, "--slurm.nodes=2")
+    slurm.submit(*backfill, "--slurm.nodes=3")
+    assert list(slurm.jobs) == [7, 8, 9] and slurm.updates == []
