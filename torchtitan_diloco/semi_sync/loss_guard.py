@@ -191,6 +191,8 @@ class LossGuard:
         self._trails = False  # see ``miss_slot``
         self._has_relapsed = False  # since the latest comparison that passed
         self._suspects_rate = False  # the probations follow a rejection at an untested learning rate
+        self._excess = 0.0  # see ``_add_evidence``
+        self._excess_rate = 0.0  # the learning rate at which it was measured
         self._has_blown_up = False  # in this probation; see ``BLOW_UP``
         self._is_outdated = False  # see ``outdate``
         self._fresh_steps = 0  # trained since the losses were last outdated
@@ -309,7 +311,11 @@ class LossGuard:
         # A rise at a higher learning rate is no passing spike. Weights that it ruins can relearn the loss of
         # young anchors within the wait, and their delta would still ruin those anchors.
         can_wait &= not self._is_faster()
-        stage = transition(self._stage, self._left.steps, rise, self._allowed_rise(), can_wait=can_wait)
+        if 2 * self._rates[-1] < self._excess_rate:  # the user has corrected the rate
+            self._excess = 0.0
+        allowed = -math.inf if self._has_blown_up else self._allowed_rise() - self._excess
+        stage = transition(self._stage, self._left.steps, rise, allowed, can_wait=can_wait)
+        self._add_evidence(rise, stage)
         if self._stage is not Stage.PROBATION:
             # After a short warm-up, the new optimizer state alone can blow up a healthy island's loss.
             warms_up = self._setup.rollback_rewarm_steps >= DEFAULT_STEPS
@@ -357,9 +363,19 @@ class LossGuard:
         self._level.reset(level + usual)
         return rise, level
 
+    def _add_evidence(self, rise: float, stage: Stage) -> None:
+        """Sum by how much the probations of a suspect learning rate exceed their limit, as a CUSUM test does.
+
+        The next probation has to make up for that sum, so that one lucky comparison cannot clear a ruinous rate. A probation
+        adds at most ``loss_rise``, so that a healthy island recovers from a passing fault.
+        """
+        if stage is Stage.REJECTED and self._stage is Stage.PROBATION and self._suspects_rate:
+            self._excess = max(0.0, self._excess + min(rise - self._allowed_rise(), self._margin))
+            self._excess_rate = self._rates[-1]
+        elif stage is not Stage.PROBATION:
+            self._excess = 0.0
+
     def _allowed_rise(self) -> float:
-        if self._has_blown_up:
-            return -math.inf
         if self._stage is Stage.PROBATION and (self._has_relapsed or not self._trails):
             return min(self._margin, self._usual_rise + PROBATION_SHARE * self._margin)
         return self._margin
@@ -380,6 +396,8 @@ class LossGuard:
         if self._has_blown_up:
             why = "its loss has blown up again at this learning rate"
             self._has_blown_up = False
+        elif self._excess and rise <= self._allowed_rise():
+            why = "its loss has been above the global model's in its earlier probations at this learning rate"
         if rise == math.inf:
             if was_sending and not self._has_finite_weights():
                 return Verdict("send")  # the sync resets such weights, but it does not look at withheld ones
@@ -446,6 +464,7 @@ class LossGuard:
             "usual_rise": self._usual_rise,
             "suspects_rate": self._suspects_rate,
             "blown_up": self._has_blown_up,
+            "excess": [self._excess, self._excess_rate],
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -462,6 +481,7 @@ class LossGuard:
             self._put_on_probation(steps)
             self._suspects_rate = bool(state.get("suspects_rate"))
             self._has_blown_up = bool(state.get("blown_up"))
+            self._excess, self._excess_rate = state.get("excess", (0.0, 0.0))
         elif state.get("raised"):
             self._stage = Stage.WAITING
         self._report_stage()

@@ -371,3 +371,31 @@ def test_spikes_that_pass_end_no_island(pace):
     short, long = (loss_replay.spiking_run(0, pace, 4000, longest) for longest in (30, 150))
     assert short.waits and not short.rejections
     assert long.rejections and not long.has_exited
+
+
+def probations(island, rises, rate):
+    return [island.train([3.0 + rise] * H, rate=rate).action for rise in rises]
+
+
+def with_suspect_rate():
+    island = Scripted(rewarm=20)
+    assert island.train([4.71] * 3, rate=100.0, can_wait=False).is_rejected
+    return island
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_one_lucky_probation_does_not_clear_a_rate_that_has_failed_the_others(resumes):
+    island = with_suspect_rate()
+    assert probations(island, [0.18, 0.30], rate=100.0) == ["reject"] * 2
+    island = island.resumed() if resumes else island
+    assert probations(island, [0.08], rate=100.0) == ["reject"]
+
+
+def test_good_probations_make_up_for_a_passing_fault_before_the_island_exits():
+    assert probations(with_suspect_rate(), [0.9, -0.02, -0.02], rate=100.0) == ["reject", "reject", "send"]
+
+
+def test_the_evidence_against_a_rate_does_not_count_against_a_corrected_one():
+    island = with_suspect_rate()
+    probations(island, [0.9, 0.9], rate=100.0)
+    assert probations(island.resumed(), [0.08], rate=1.0) == ["send"]
