@@ -25,6 +25,8 @@ from torchtitan_diloco.outer.amendments import NEWER, TOKENS, differences, diffe
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.features import (
     FEATURES,
+    MARKER,
+    MissingFeature,
     Requirement,
     installed_plugins,
     newest_version,
@@ -84,6 +86,27 @@ HUB = -1
 """Island id used when the hub encodes."""
 
 CHOSEN_MOMENTS = "tensors_with_chosen_moments"
+
+CHANGEABLE = (
+    "semi_sync.",
+    "training.steps",
+    "training.tokens",
+    "transport.",
+    "data.assignment",
+    "the arithmetic of slots",
+    DECODES_FOR_RDA,
+    MARKER,
+)
+"""Prefixes of the settings that ``island.amend`` may change, apart from ``_PARTITION``. No other setting may change."""
+_PARTITION = ("semi_sync.fragment", "semi_sync.module_fqns_per_fragment")
+
+_SECTIONS: dict[str, type] = {
+    "codec": CodecConfig,
+    "merge": MergeConfig,
+    "optimizer_state": OptimizerStateConfig,
+    "outer": OuterConfig,
+}
+"""The sections of ``[semi_sync]`` from which the hub computes."""
 
 _Count = Annotated[int, Meta(ge=1, lt=LARGEST)]
 _Factor = Annotated[float, Meta(gt=-1e9, lt=1e9)]
@@ -254,6 +277,14 @@ class RunSpec:
         if {HELD_OUT_FROM, "data.held_out"}.intersection(self.differences(old)) == {HELD_OUT_FROM}:
             placement = old.settings.get(HELD_OUT_FROM, "end")
             raise RequestError("refused", f'{why}; set data.held_out_from = "{placement}" on this island')
+        # ``carry`` judges the sizes of the fragments, which are the only difference that is no setting.
+        settings = differences(self._compared, old._compared, but=())
+        if fixed := [key for key in settings if not key.startswith(CHANGEABLE) or key.startswith(_PARTITION)]:
+            raise RequestError(
+                "refused",
+                f"{why}; {', '.join(fixed)} cannot be changed in a run, even with island.amend, so restore that on this "
+                "island or start a branch",
+            )
         if not self.prolong(old):
             if others:
                 why = f"{why}; only a stopped run can be changed, and islands {others} were in it when the hub went down"
@@ -333,11 +364,25 @@ class RunSpec:
             if sum(spec.sizes) > MOST_VALUES:
                 raise ValueError(f"a model of {sum(spec.sizes)} values")
             convert(spec.settings, _RequiredSettings)
+            spec._require_known_settings()
             spec._check_merging()
             spec.overlap, spec.clock(), build_codec(spec._section("codec", CodecConfig)), spec.optimizer()
         except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
             raise ValueError(f"the run's settings are malformed: {error!r}") from error
         return spec
+
+    def _require_known_settings(self) -> None:
+        """Raise MissingFeature for a later release's setting, without which the hub would compute something else."""
+        for name, table in _SECTIONS.items():
+            prefix = f"semi_sync.{name}."
+            given = {
+                key.removeprefix(prefix).partition(".")[0] for key in self.settings if key.startswith(prefix)
+            }
+            if unknown := given - {field.name for field in fields(table)}:
+                raise MissingFeature(
+                    f"the run sets {prefix}{min(unknown)[:100]}, which torchtitan-diloco {__version__} does not know; "
+                    "upgrade the hub and its workers to the islands' release"
+                )
 
     def _check_merging(self) -> None:
         """Raise ValueError or TypeError for settings that would otherwise fail during a slot."""

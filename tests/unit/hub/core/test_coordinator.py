@@ -22,7 +22,9 @@ from torchtitan_diloco.hub.core.run import PAUSE_S
 from torchtitan_diloco.hub.core.slot import OpenSlot
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.features import MissingFeature
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import select_participants
@@ -538,6 +540,42 @@ def test_a_change_that_the_state_does_not_fit_is_refused(tmp_path: Path, changed
     with pytest.raises(RequestError, match="this cannot be changed in a run"):
         a.join(amend=True, **changed)
     a.enter()
+    hub.store.close()
+
+
+@pytest.mark.parametrize(
+    "key, value",
+    [
+        ("data manifest", ["other text"]),
+        ("data.shared", False),
+        ("data.seed", 7),
+        ("data.held_out", 0.5),
+        ("training.seq_len", 4096),
+        ("model.tokenizer", "another"),
+        ("semi_sync.fragment_strategy", "another"),
+        ("a setting of a later release", 1),
+    ],
+)
+def test_an_amendment_changes_only_the_listed_settings(tmp_path: Path, key: str, value: object) -> None:
+    clock = Clock()
+    hub, (a, _) = a_stopped_run(tmp_path, clock)
+    clock.t += 60.0
+    with pytest.raises(RequestError, match=f"{key} cannot be changed in a run, even with island.amend"):
+        a.join(amend=True, **{key: value})
+    a.enter()
+    hub.store.close()
+
+
+@pytest.mark.parametrize("section", ["merge", "outer", "codec", "optimizer_state"])
+def test_a_setting_that_the_hub_would_have_to_compute_with_must_be_known(
+    tmp_path: Path, section: str
+) -> None:
+    hub, _ = a_stopped_run(tmp_path, Clock())
+    assert hub.run.spec is not None
+    spec = hub.run.spec.to_json()
+    spec["settings"][f"semi_sync.{section}.clip"] = 0.5
+    with pytest.raises(MissingFeature, match=f"sets semi_sync.{section}.clip, .* upgrade the hub"):
+        RunSpec.from_json(spec)
     hub.store.close()
 
 
