@@ -22,25 +22,32 @@ State = Mapping[str, Any]
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """The identity of a run. A state of a release before 0.8.0 has none, and fits any run.
+    """The identity of a run. A state of a release before 0.8.0 has none.
 
     Attributes:
         weights: The digest of the pretrained weights, ``RANDOM`` or ``AWAITED``.
         began: The epoch second at which the run was bootstrapped, which tells runs of one name apart. It is 0 until then.
         replaces: If the run repeats an earlier one of its name, the latest ``began`` or rollback generation of that run.
+        tokens: The merged tokens that the run began with, as a branch does. Release 0.8.0 does not record them.
     """
 
     weights: str
     began: Natural = 0
     replaces: Natural = 0
+    tokens: Natural = 0
 
     def at(self, now: float, replaces: int = 0) -> "Origin":
         """Return the identity of a run that begins now."""
-        return Origin(self.weights, max(int(now), replaces + 1), replaces)
+        return self.named(max(int(now), replaces + 1), replaces)
+
+    def named(self, began: int, replaces: int) -> "Origin":
+        return msgspec.structs.replace(self, began=began, replaces=replaces)
 
 
 UNKNOWN = Origin("")
 """Stands in for the origin of a state that has none."""
+EARLIEST = Origin("", began=1)
+"""Stands in for it where runs of one name are compared. A run from before 0.8.0 is older than any that repeats another."""
 
 
 class Takeover(msgspec.Struct, frozen=True, order=True):
@@ -87,7 +94,7 @@ def with_origin_of(winner: State, loser: State, combined: State) -> dict[str, An
     origin = origin_of(winner)
     if origin and not origin.began and (other := origin_of(loser)):
         # Pretrained weights have replaced the random ones of a run that had yet to commit a slot.
-        origin = Origin(origin.weights, other.began, other.replaces)
+        origin = origin.named(other.began, other.replaces)
     rest = {key: value for key, value in combined.items() if key not in ("origin", "takeovers")}
     return rest | describe_origin(origin, takeovers_of(winner))
 

@@ -5,7 +5,7 @@ import operator
 import pytest
 
 from harness.deployment import STEP_S, VirtualDeployment
-from tests.helpers.liveness.operated_hub import operated
+from tests.helpers.liveness.operated_hub import OperatedSearch, SmallSearch, operated
 from tests.helpers.liveness.search import searching
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.hub_client import spool
@@ -35,6 +35,9 @@ OPERATED_REGRESSIONS = (
     7071,  # a spool still holds the join of an earlier run, whose higher budget no slot adopts
     7115,  # a purged site takes its shortened leases for ones that are about to expire
     8148,  # a spool's late report shows that two deltas were dropped, which status had taken for merged
+    77017,  # a branch's inherited tokens pass for merges that a purged site has not reported
+    77035,  # the same under "decoupled", at the end of the run
+    77036,  # the same, with an amended budget
 )
 
 
@@ -94,14 +97,19 @@ def test_the_search_finds_a_join_that_every_step_replaces(tmp_path, monkeypatch)
             run_seed(tmp_path / str(seed), seed)
 
 
-def run_operated(folder, seed, actions=None):
-    with operated(folder, seed, actions) as search:
+def run_operated(folder, seed, actions=None, kind=OperatedSearch):
+    with operated(folder, seed, actions, kind=kind) as search:
         search.search()
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=300, pinned=OPERATED_REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=20, sweep=300))
 def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp_path, seed):
     run_operated(tmp_path, seed)
+
+
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=40, sweep=300, pinned=OPERATED_REGRESSIONS))
+def test_a_run_on_a_small_corpus_survives_its_operator(tmp_path, seed):
+    run_operated(tmp_path, seed, kind=SmallSearch)
 
 
 def keep_the_longest_term(monkeypatch):

@@ -17,9 +17,11 @@ from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 
-CORPUS = {"decoupled": 40, "diloco": 14}
-"""The size of the corpus, in sync intervals of one site. The longest terms are 34 and 4."""
-JOB_S, QUEUE_S, LIMIT_S = 80.0, 40.0, 5000.0
+SAMPLES, MOST_EARLY = 512, 1 / 3
+"""The corpus, and the share of it that may be repeated early whatever the faults. Ignoring the epochs would repeat half."""
+SMALL_CORPUS = {"decoupled": 40, "diloco": 14}
+"""The corpus of the pinned seeds, in sync intervals of one site. The longest terms are 34 and 4."""
+JOB_S, QUEUE_S, LIMIT_S = 80.0, 40.0, 20_000.0
 LOOK_S = 20.0
 OVERLAP_INTERVALS, OVERLAP_ROUND_TRIPS = 4, 3
 """Epochs may overlap by the samples that all sites read in these sync intervals plus those round trips."""
@@ -42,6 +44,7 @@ class OperatedSearch(Operator, Search):
 
     site_class = ReportingSite
     steps = 1000
+    most_early_share = MOST_EARLY
     assignments = (ELASTIC,)
 
     def __init__(self, deployment, stack, *arguments):
@@ -67,7 +70,7 @@ class OperatedSearch(Operator, Search):
 
     @property
     def samples(self):
-        return CORPUS[self.config.method] * self.config.sync_every
+        return SAMPLES
 
     def new_learner(self, island):
         return Marking(island, self.config.fragments, self.samples)
@@ -234,6 +237,7 @@ class OperatedSearch(Operator, Search):
         slowest_s = max(site.link.round_trip_s for site in self.sites)
         seconds = OVERLAP_ROUND_TRIPS * slowest_s + self.cut_off_s
         most = sum(OVERLAP_INTERVALS * self.config.sync_every + seconds / site.step_s for site in self.sites)
+        most = min(most, self.most_early_share * self.samples)
         self.most_early = max(self.most_early, early / most)
         assert early <= most, f"{early} samples are repeated while others are unread, and {most:.0f} may be"
 
@@ -278,8 +282,18 @@ class OperatedSearch(Operator, Search):
         assert not (problems := audit_run(folders).problems), f"the audit fails: {problems}"
 
 
+class SmallSearch(OperatedSearch):
+    """The sites' leases can cover this corpus, so it tests their corner cases and not the share of early repeats."""
+
+    most_early_share = 1.0
+
+    @property
+    def samples(self):
+        return SMALL_CORPUS[self.config.method] * self.config.sync_every
+
+
 @contextmanager
-def operated(folder, seed, actions=None, method=None):
-    with searching(ReportingDeployment, folder, seed, method, kind=OperatedSearch) as search:
+def operated(folder, seed, actions=None, method=None, kind=OperatedSearch):
+    with searching(ReportingDeployment, folder, seed, method, kind=kind) as search:
         search.actions = actions
         yield search

@@ -321,6 +321,7 @@ class HubState(Struct):
         cycles: Each island's usual time between two merges of a fragment.
         queue_s, startup_s: The limits in the hub's [alerts].
         is_done: Whether the run has had its last slot.
+        inherited_tokens: The part of ``merged_tokens`` that a branch has from its run, and that no island's account has.
     """
 
     at: float
@@ -335,6 +336,7 @@ class HubState(Struct):
     queue_s: float = QUEUE_S
     startup_s: float = STARTUP_S
     is_done: bool = False
+    inherited_tokens: int = 0
 
 
 class Run(Struct):

@@ -49,16 +49,21 @@ def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | 
     """Return the sum of the accounts, with the hub's count of the merged tokens if the hub is visible.
 
     The accounts lag behind the hub, and are estimates for islands that have lost their logs or have yet to follow a
-    rollback. The sum stands if that cannot explain the difference: a branch inherits merged tokens, and an island may
-    have sent no report.
+    rollback. The sum stands if that cannot explain the difference: a branch that began before 0.9.0 does not record the
+    tokens that it has inherited, and an island may have sent no report.
     """
     if not accounts:
         return None
     whole, hub = total(accounts.values()), run.current_hub_state()
-    more = (hub.merged_tokens or 0) - whole.merged if hub else 0
+    more = (hub.merged_tokens or 0) - hub.inherited_tokens - whole.merged if hub else 0
     lost = Counter(whole.lost)
     unconfirmed = sum(summary.unconfirmed_tokens for summary in run.summaries().values())
-    doubtful = {"crash": min(lost["crash"], unconfirmed), "rollback": lost["rollback"]}
+    # The end of the run turns pending tokens into lost ones, before the reports show which of them were merged.
+    doubtful = {
+        "crash": min(lost["crash"], unconfirmed),
+        "rollback": lost["rollback"],
+        "run_ended": lost["run_ended"],
+    }
     unmerged = whole.pending + sum(doubtful.values())
     is_rounding = abs(more) <= len(accounts)
     if hub is None or is_rounding or more > unmerged + _unreported(run):
