@@ -12,6 +12,8 @@ from tests.helpers import event_schema
 from tests.helpers.doc_pages import running
 from tests.helpers.readme_run import LIGHTHOUSE, TORCHRUN, readme_file
 from tests.helpers.timeouts import HANG_S, until
+from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
+from torchtitan_diloco.checkpoint.rollbacks import newest_state, snapshots
 
 pytestmark = [pytest.mark.titan03, pytest.mark.timeout(1800)]
 
@@ -134,6 +136,9 @@ def test_a_warm_start_at_one_site_an_overtaking_a_purge_the_end_and_the_same_run
         # Site 0 is purged, and the Lighthouse restarts, while site 1 is queued.
         sites.stop(0, large)
         sites.stop(1, small)
+        place = sites.runs[1].island(1) / "checkpoint"
+        known = KnownHistory(newest_state(place))
+        assert not [one.path for one in snapshots(place) if known.has_lost(one.outer)]
         assert sites.launch(0, "torchtitan-diloco data audit outputs/run").wait(HANG_S) == 0
         shutil.rmtree(sites.runs[0].path)
         lighthouse.terminate()
@@ -146,6 +151,6 @@ def test_a_warm_start_at_one_site_an_overtaking_a_purge_the_end_and_the_same_run
         for run in sites.runs:
             shutil.rmtree(run.path)
         large = sites.job(0)
-        sites.more(0, "waiting", large, says("so this job repeats it"))
+        sites.more(0, "waiting", large, says("To repeat the run"))
         sites.finish([large, sites.job(1)], pretrained)
         assert sites.runs[1].events(1, "join")[0]["step"] == 0

@@ -72,4 +72,4 @@ def test_over_gloo_an_island_that_starts_after_the_end_of_the_budget_is_done(tmp
             stack.callback(island.stop)
             assert island.end(300) == 0 and island.state(number)["state"] == "done", island.output
     assert island.events(0, "inner") and not island.events(1, "inner")
-    assert island.state(1)["reason"].startswith("islands [0] have spent the run's token budget")
+    assert island.state(1)["reason"].startswith("islands [0] have finished the run")

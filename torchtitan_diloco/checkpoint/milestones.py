@@ -11,7 +11,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 FOLDER = "milestones"
 """Subfolder of the hub's folder and of an island's checkpoint folder."""
 DISCARDED = "discarded"
-"""Subfolder of ``FOLDER`` for the milestones of abandoned histories; never pruned."""
+"""Subfolder of ``FOLDER`` for the milestones of abandoned histories. Only those of an overtaking are deleted."""
 MANIFEST = "milestone.json"
 FORMAT = 1
 IN_USE = "in-use"
@@ -144,8 +144,14 @@ def set_aside_after(
     later = {path for path in _named(folder) if step_of(path) > step}
     if slot is not None:
         later |= {one.path for one in milestones(folder) if one.outer and one.outer["slot"] > slot}
+    return move_aside(later.difference(spare))
+
+
+def move_aside(paths: Iterable[Path]) -> list[Path]:
+    """Move milestones to ``DISCARDED`` beside them, the latest first, and return their new paths. Raises OSError."""
     moved = []
-    for path in sorted(later.difference(spare), key=step_of, reverse=True):
+    for path in sorted(paths, key=step_of, reverse=True):
+        folder = path.parent
         (folder / DISCARDED).mkdir(exist_ok=True)
         target, count = folder / DISCARDED / path.name, 0
         while target.exists():

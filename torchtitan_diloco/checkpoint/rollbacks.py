@@ -1,4 +1,4 @@
-"""Rollback requests in a run folder, and the checkpoints that a rollback discards.
+"""Rollback requests in a run folder, and the checkpoints that a rollback or a lost fork discards.
 
 A request, ``rollbacks/<generation>/``, is the rolled-back outer state in the form of ``checkpoint.outer``, with hard links
 to the tensors of a checkpoint or milestone. Any island beside it loads it and passes it on to the run. Commands use this
@@ -8,7 +8,7 @@ module, so it does not import torch.
 import json
 import re
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import Any
 
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, UNFINISHED, complete_checkpoints
+from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
 from torchtitan_diloco.durable import sync, write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.rollback_requests import (
@@ -24,10 +25,11 @@ from torchtitan_diloco.observe.rollback_requests import (
     requested_generation,
     requested_rollbacks,
 )
+from torchtitan_diloco.outer.lineage import fork_between
 from torchtitan_diloco.outer.rollback import Rollback, generation_of, is_discarded, rollbacks_of, rolled_back
 
 DISCARDED = milestones.DISCARDED
-"""Subfolder, beside the checkpoints, for those that a rollback has discarded. Only a full disk prunes it."""
+"""Subfolder, beside the checkpoints, for those that a rollback or a lost fork has discarded. Only a full disk prunes it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +85,12 @@ def snapshots(folder: Path) -> list[Snapshot]:
     """List the complete checkpoints that have an outer state, newest first."""
     found = (read_checkpoint(path, marker.step) for path, marker in complete_checkpoints(folder))
     return [snapshot for snapshot in found if snapshot]
+
+
+def newest_state(folder: Path) -> Mapping[str, Any] | None:
+    """Return the outer state's description in the newest checkpoint that has one."""
+    found = (read_snapshot(path, 0) for path, _ in complete_checkpoints(folder))
+    return next((one.outer for one in found if one), None)
 
 
 def milestone_snapshots(folder: Path) -> list[Snapshot]:
@@ -191,7 +199,44 @@ def request_for_load_step(run: Path, folder: Path, step: int) -> bool:
 
 def discard(folder: Path, rollbacks: Sequence[Rollback]) -> list[Path]:
     """Move aside the checkpoints and milestones that the rollbacks discard, and return the former. Raises OSError."""
-    discarded = lambda found: [one for one in found if one.is_discarded_by(rollbacks)]
-    if later := discarded(milestone_snapshots(folder / milestones.FOLDER)):
-        milestones.set_aside_after(folder / milestones.FOLDER, later[0].step - 1)
-    return _move_aside([one.path for one in discarded(snapshots(folder))], rollbacks[-1].generation)
+    checkpoints, _ = _discard(folder, lambda one: one.is_discarded_by(rollbacks), rollbacks[-1].generation)
+    return checkpoints
+
+
+def discard_lost(folder: Path, before: Callable[[], None] = lambda: None) -> list[Path]:
+    """Move aside the checkpoints and milestones of the histories that have lost against the newest checkpoint's.
+
+    Those that an overtaking has cost are deleted, since they would fill the disk; ``semi_sync.forks`` keeps the last state
+    of the latest one. Returns the former paths. Raises OSError.
+
+    Args:
+        before: Called if there is anything to discard.
+    """
+    if (newest := newest_state(folder)) is None:
+        return []
+    found = [*snapshots(folder), *milestone_snapshots(folder / milestones.FOLDER)]
+    lost = {
+        one.path: fork_between(one.outer, newest) for one in found if KnownHistory(newest).has_lost(one.outer)
+    }
+    if not lost:
+        return []
+    before()
+    generation = generation_of(newest)
+    overtaken = {path for path, fork in lost.items() if fork and fork.is_expected}
+    for moved in _discard(folder, lambda one: one.path in overtaken, generation):
+        for path in moved:
+            shutil.rmtree(path, ignore_errors=True)
+    _discard(folder, lambda one: one.path in lost, generation)
+    return list(lost)
+
+
+def _discard(
+    folder: Path, is_discarded: Callable[[Snapshot], bool], generation: int
+) -> tuple[list[Path], list[Path]]:
+    """Move aside the selected checkpoints and milestones, and return the new paths of each."""
+    kept = folder / milestones.FOLDER
+    moved_milestones = milestones.move_aside(
+        one.path for one in milestone_snapshots(kept) if is_discarded(one)
+    )
+    checkpoints = [one.path for one in snapshots(folder) if is_discarded(one)]
+    return _move_aside(checkpoints, generation), moved_milestones

@@ -32,7 +32,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
 from torchtitan_diloco.checkpoint.island_milestones import IslandMilestones
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.outer import OuterParts, State
-from torchtitan_diloco.checkpoint.rollbacks import DISCARDED, discarded_checkpoints
+from torchtitan_diloco.checkpoint.rollbacks import DISCARDED, discard_lost, discarded_checkpoints
 from torchtitan_diloco.errors import NO_ROOM, refused_by_disk, unwritable
 from torchtitan_diloco.paths import files_below
 from torchtitan_diloco.runtime import report_only, start_thread
@@ -212,9 +212,23 @@ class Saving:
         logger.info("step %d is on the disk: %.3f GB in %.1f s", save.step, seal.nbytes / 1e9, seconds)
         details = {"path": str(save.target), "seconds": seconds, "bytes": seal.nbytes}
         self._event("checkpoint", step=save.step, **details, durable=True)
+        if save.state[0]:
+            self._discard_lost(save.target.parent)
         if self.milestones is not None:
             self.milestones.offer(save.target, seal)
         return None
+
+    def _discard_lost(self, folder: Path) -> None:
+        """Discard what a lost fork has left. That waits for a checkpoint of the winner, so that the island always has one."""
+        try:
+            for path in discard_lost(
+                folder, before=self.milestones.wait if self.milestones else lambda: None
+            ):
+                logger.info(
+                    "%s is discarded, because its history has lost against one with more tokens", path
+                )
+        except OSError as error:  # retried after the next save, and the commands leave these out meanwhile
+            logger.warning("%s", unwritable(folder, error, "checkpoint.folder"))
 
     def _prune(self, folder: Path) -> None:
         """Delete all but the newest ``keep`` checkpoints, and incomplete ones after ``keep`` successful saves."""

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import tyro
 
 from torchtitan_diloco.cli.arguments import Parser, shown
+from torchtitan_diloco.cli.lighthouse_status import remote_gloo_run
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
@@ -26,6 +27,7 @@ from torchtitan_diloco.net.amendments import CHOICES, Entry, RemoteAmendments, r
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.requests import ask, take_back
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.outer.amendment_requests import describe, new_request_id
 from torchtitan_diloco.outer.amendments import (
@@ -76,7 +78,7 @@ def main(argv: Sequence[str]) -> int:
         not is_url(source) or overrides or (options.weights, options.lr_scale) != (None, None)
     ):
         raise UserError(
-            "--list takes the hub's URL and no changes; a site's amendments are in its events.jsonl"
+            "--list takes the hub's URL and no changes; with a Lighthouse, `status FILE` on its host lists the amendments"
         )
     return (amend_at_hub if is_url(source) else amend_at_site)(options, overrides)
 
@@ -119,6 +121,11 @@ def await_adoption(hub: RemoteAmendments, name: str) -> int:
 def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
     folder, changes = read(Path(options.run), overrides, options.weights, options.lr_scale)
     islands = [path for path in sorted(folder.glob("island-*")) if read_state(path) is not None]
+    if not islands and remote_gloo_run(options.run):
+        raise UserError(
+            f"{folder} holds no island of a run, and a Lighthouse takes no amendments; run amend at any one site, best "
+            f"at one that is training. `torchtitan-diloco status {options.run}` shows the sites"
+        )
     if not islands:
         raise UserError(
             f"{folder} holds no island of a run; run amend where an island trains, with the run's folder or TOML file, "
@@ -145,7 +152,7 @@ def read(
     """Return the run folder and the requested changes. Raise UserError for a setting that cannot be amended."""
     file = run / CONFIG if run.is_dir() else run
     if run.is_dir() and not file.exists():
-        raise UserError(f"{run} has no {CONFIG}, which only `run` writes; give the run's TOML file instead")
+        return run, _read_without_file(run, overrides, weights, lr_scale)
     resolved = load_config(file, overrides)
     config = resolved.config
     given = [key for key, origin in resolved.origins.items() if origin == COMMAND_LINE]
@@ -167,6 +174,20 @@ def read(
         return run, changes
     require_expanded(config, [DUMP_FOLDER])
     return run_folder(config), changes
+
+
+def _read_without_file(
+    folder: Path, overrides: Sequence[str], weights: str | None, lr_scale: float | None
+) -> dict[str, Any]:
+    """Only `run` copies the file into the run's folder. Without it, the islands check the changes, as a hub would."""
+    changes = read_for_hub(overrides, weights, lr_scale)
+    if method := read_folders(folder).method:
+        require_method(method, changes)
+    if TOKENS in changes:  # only the file shows whether the run is a cooldown
+        raise UserError(
+            f"{TOKENS}: {folder} has no {CONFIG} to check a budget against; give the run's TOML file"
+        )
+    return changes
 
 
 def read_for_hub(overrides: Sequence[str], weights: str | None, lr_scale: float | None) -> dict[str, Any]:

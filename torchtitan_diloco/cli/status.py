@@ -14,8 +14,10 @@ from torchtitan_diloco.cli.arguments import (
     Parser,
     shown,
 )
+from torchtitan_diloco.cli.lighthouse_status import read_status, remote_gloo_run
 from torchtitan_diloco.cli.sources import SourceOptions
 from torchtitan_diloco.errors import EXIT_FAILED, UserError
+from torchtitan_diloco.net.mark_status import COLUMNS, marks_lines
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.alerts import KINDS, alert_line
 from torchtitan_diloco.observe.views.status import run_status
@@ -30,7 +32,7 @@ class Status(SourceOptions):
     """Show a run's state, progress and time left, and the health of each island. The run is not modified."""
 
     run: Annotated[str, tyro.conf.Positional, shown("RUN")]
-    """The run's folder or TOML file, or its hub's URL."""
+    """The run's folder or TOML file, or its hub's URL. On the Lighthouse's host, the file shows the sites' marks."""
     more: Annotated[tuple[str, ...], tyro.conf.Positional, shown("RUN...", "none")] = ()
     """The folders of the same run at other sites."""
     details: tyro.conf.FlagCreatePairsOff[bool] = False
@@ -70,6 +72,8 @@ def main(argv: list[str]) -> int:
     if options.ignore and not options.check:
         raise UserError("--ignore needs --check")
     options.reject_unused(runs := [options.run, *options.more], options.serve)
+    if not options.more and (config := remote_gloo_run(options.run)):
+        return show_marks(read_status(config), options)
     read = options.open_together(runs)
     first = run_status(read())
     if options.check:
@@ -83,6 +87,29 @@ def main(argv: list[str]) -> int:
                 print(json.dumps(status), flush=True)
         else:
             show(updates, in_place=options.watch and sys.stdout.isatty(), details=options.details)
+    return 0
+
+
+def show_marks(status: dict[str, Any], options: Status) -> int:
+    """Show what the Lighthouse knows, and return the exit code. Raises UserError."""
+    from torchtitan_diloco.observe.views.terminal import grids, wide_console
+
+    if options.serve or options.watch or options.details:
+        raise UserError(
+            "--serve, --watch and --details need an island's events, and this machine has only the Lighthouse's marks; "
+            "use them at a site"
+        )
+    if options.check:
+        return check(status, options)
+    if options.json:
+        print(json.dumps(status))
+        return 0
+    print(printable(f"{status['run']}, as its Lighthouse knows it"))
+    console = wide_console()
+    console.print(*grids(COLUMNS, status["islands"], console.width), "", sep="\n")
+    alerts = (alert_line(alert["kind"], alert["message"]) for alert in status["alerts"])
+    for line in (*marks_lines(status), *alerts):
+        print(printable(line))
     return 0
 
 

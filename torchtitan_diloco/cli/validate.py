@@ -1,5 +1,6 @@
 """``validate FILE... [--section.key value ...]``: check configurations, and print the findings and a verdict."""
 
+import os
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -14,12 +15,14 @@ from rich.text import Text
 from torchtitan_diloco import findings
 from torchtitan_diloco.cli import arguments
 from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.overrides import is_bare_setting
 from torchtitan_diloco.config.schema.fields import items, leaves
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.planning.batches import estimated_shares
 from torchtitan_diloco.planning.display import share_lines
 from torchtitan_diloco.planning.epochs import (
@@ -159,6 +162,15 @@ def render_islands(resolved: Resolved) -> Iterator[Text]:
             )
 
 
+def _in_effect(config: RunConfig) -> RunConfig:
+    """Apply the amendments of a run that has begun on this machine."""
+    if not any(os.path.exists(path) for path in (run_folder(config), folder_of(config))):
+        return config
+    from torchtitan_diloco.findings.stored_run import config_in_effect  # slow: imports Arrow
+
+    return config_in_effect(config)
+
+
 def remarks(
     resolved: Resolved, found: Sequence[Finding] | None = None, *, brief: bool = False
 ) -> Iterator[Text]:
@@ -168,6 +180,7 @@ def remarks(
     if shares:
         yield Text("  Estimated shares while all islands train; `plan --step-s` takes measured step times:")
     yield from (Text(f"    {line}") for line in share_lines(shares))
+    config = _in_effect(config)
     uses = source_uses(config, estimated_island_tokens(config, resolved.path))
     if brief and len(uses) == 1 and uses[0].epochs is None:  # its share is all that is known
         uses = []

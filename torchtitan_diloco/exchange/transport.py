@@ -13,7 +13,8 @@ from typing import Any, Literal, Protocol, TypeVar
 import torch
 
 from torchtitan_diloco.config.traits import TransportTraits, declare_transport
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import RunEnded, UserError
+from torchtitan_diloco.outer.lineage import Fork
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.pace import Pace
@@ -103,6 +104,14 @@ class Outcome(SlotResult):
             )
         elif self.status == "failed":
             state.fail(self.slot)
+
+
+class EndedWithoutHistory(RunEnded):
+    """The run has ended with a history that lacks this island's commits after ``fork``."""
+
+    def __init__(self, message: str, fork: Fork) -> None:
+        super().__init__(message)
+        self.fork = fork
 
 
 class LineageSuperseded(Exception):

@@ -17,6 +17,9 @@ import msgspec
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_checkpoint
+from torchtitan_diloco.checkpoint.rollbacks import newest_request, read_snapshot
+from torchtitan_diloco.config.folders import island_folder, run_folder
+from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
@@ -40,7 +43,9 @@ from torchtitan_diloco.data.reading.samples import Identities, Retired, is_verif
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import Absent, Finding, UserError
+from torchtitan_diloco.findings.amended_settings import Amended
 from torchtitan_diloco.findings.model import blank_model
+from torchtitan_diloco.hub.storage.ownership import REQUESTS, folder_of
 from torchtitan_diloco.island.edition_change import hub_state
 from torchtitan_diloco.island.resume_rules import (
     LoopLayout,
@@ -50,8 +55,9 @@ from torchtitan_diloco.island.resume_rules import (
 )
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.run_terms import fetch_terms
-from torchtitan_diloco.outer.amendments import TOKENS, Amendment, amended, differences
-from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.observe.requests import asked
+from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.outer.amendments import Amendment, amended, differences
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.features import required_by
 from torchtitan_diloco.outer.leases import ELASTIC
@@ -118,8 +124,48 @@ def run_findings(
         except _MALFORMED:
             yield Finding(f"the file was not compared with {checkpoint[0]}, which cannot be read")
     with suppress(*_MALFORMED):  # the hub reports a damaged state
-        if hub and hub["terms"]["run_id"] == config.job.name and config.semi_sync.traits.shared_anchor:
+        if _is_of_run(hub, config):
             yield from _hub_findings(resolved, config, hub, _known_settings(config, corpora, at_site))
+    with suppress(*_MALFORMED):
+        folder, record = checkpoint or (None, ModelRecord({}))
+        before = msgspec.convert(record.settings, RunConfig) if record.settings else None
+        yield from _amended(config, hub, folder, corpora).findings(before, resolved.path)
+
+
+def config_in_effect(config: RunConfig) -> RunConfig:
+    """Return the file with the budget and the weights in effect, as far as this machine knows the run's amendments."""
+    with suppress(UserError, *_MALFORMED):
+        checkpoints = filter(None, map(resumed_checkpoint, (config, *island_configs(config))))
+        folder, _ = next(checkpoints, (None, None))
+        return _amended(config, hub_state(config), folder, _corpora(config)).as_config()
+    return config
+
+
+def _is_of_run(hub: Described, config: RunConfig) -> bool:
+    return bool(hub and hub["terms"]["run_id"] == config.job.name and config.semi_sync.traits.shared_anchor)
+
+
+def _amended(config: RunConfig, hub: Described, checkpoint: Path | None, corpora: Identities) -> Amended:
+    """Gather the amendments. Pending requests count, so that a file passes once `amend` has asked for its values."""
+    adopted: tuple[Amendment, ...] = ()
+    pending = asked(island_folder(config))
+    if _is_of_run(hub, config):
+        adopted = agreed_in(hub["state"])
+        entries = hub.get("requests", ())
+        with suppress(OSError):  # the hub's folder is on this machine
+            entries = json.loads((folder_of(config) / REQUESTS).read_bytes())
+        pending |= {each["id"]: each["changes"] for each in entries if each["status"] == "pending"}
+    elif checkpoint and (snapshot := read_snapshot(checkpoint, 0)):
+        adopted = agreed_in(snapshot.outer)
+    # A rollback undoes amendments, but only once the island's next job has followed it.
+    if has_pending_request(island_folder(config)) and (rollback := newest_request(run_folder(config))):
+        undone = {each.id for each in adopted}
+        pending = {name: request for name, request in pending.items() if name not in undone}
+        adopted = agreed_in(rollback.outer)
+    names = (
+        [source.name for source in _sources(config, corpora, held_out_placement(config))] if corpora else []
+    )
+    return Amended(config, adopted, pending, names if len(names) == len(config.data.sources) else ())
 
 
 def _can_ask(config: RunConfig) -> bool:
@@ -174,7 +220,6 @@ def _hub_findings(
             source.path for source in config.data.sources
         ]  # they differ, whatever their digests
     amendments = agreed_in(hub["state"])
-    yield from _budget_findings(mine, theirs, amendments)
     changed = differences(mine, theirs, amended(amendments))
     if COUNT in changed and counts_tables(resolved):
         yield _added_table(theirs[COUNT], mine[COUNT])
@@ -205,17 +250,6 @@ def _added_table(was: int, now: int) -> Finding:
     )
 
 
-def _budget_findings(
-    mine: Settings, theirs: Settings, amendments: Collection[Amendment]
-) -> Iterator[Finding]:
-    budget = AgreedBudget.of(amendments).tokens
-    if 0 < mine.get(TOKENS, 0) < min(budget, theirs.get(TOKENS, 0)):
-        yield Finding(
-            f"{TOKENS}: {mine[TOKENS]:,} has no effect, because the run has adopted {budget:,}",
-            f"to shorten the run, use `amend --{TOKENS}`",
-        )
-
-
 # ---- the island's checkpoint -----------------------------------------------------------------------------------------
 
 
@@ -243,7 +277,6 @@ def _checkpoint_findings(
     _require_same_layout(config, folder, record, description, changed)
     if has_hub:
         return
-    yield from _budget_findings(mine, theirs, amendments)
     if config.data.shared and len(config.data.sources) > len(before.data.sources):
         changed.append("data.sources")
     if COUNT in changed and counts_tables(resolved):

@@ -6,10 +6,12 @@ from pathlib import Path
 
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken, incomplete
+from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
 from torchtitan_diloco.checkpoint.rollbacks import (
     Snapshot,
     milestone_snapshots,
     newest_request,
+    newest_state,
     snapshots,
     write_request,
 )
@@ -64,15 +66,22 @@ class LocalRollback:
         )
 
     def _snapshots(self, config: RunConfig | None) -> Iterator[tuple[Snapshot, str]]:
-        """Yield each snapshot with a description. Checkpoints come first, because their islands resume from them exactly."""
+        """Yield each snapshot with a description, except those of lost forks.
+
+        Checkpoints come first, because their islands resume from them exactly.
+        """
         folders = {number: _checkpoint_folder(path, number, config) for number, path in self._islands.items()}
-        for number, folder in folders.items():
-            yield from ((one, f"checkpoint of island {number}") for one in snapshots(folder))
-        owners = {f"island {number}": folder for number, folder in folders.items()} | {"the hub": self._hub}
-        for owner, folder in owners.items():
-            yield from (
-                (one, f"milestone of {owner}") for one in milestone_snapshots(folder / milestones.FOLDER)
-            )
+        owners = {f"island {number}": folder for number, folder in folders.items()}
+        known = {
+            f"island {number}": KnownHistory.of(self._islands[number], newest_state(folder))
+            for number, folder in folders.items()
+        }
+        found = [(one, "checkpoint", owner) for owner, folder in owners.items() for one in snapshots(folder)]
+        for owner, folder in (owners | {"the hub": self._hub}).items():
+            found += [(one, "milestone", owner) for one in milestone_snapshots(folder / milestones.FOLDER)]
+        for one, kind, owner in found:
+            if not known.get(owner, KnownHistory()).has_lost(one.outer):
+                yield one, f"{kind} of {owner}"
 
     def _surviving(self) -> list[tuple[Snapshot, str]]:
         return [(one, kind) for one, kind in self._found if not one.is_discarded_by(self._rollbacks)]

@@ -10,13 +10,14 @@ import hashlib
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import Any
 
 import httpx
 import msgspec
 
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.net.http_client import direct_client
-from torchtitan_diloco.outer.origin import is_replaced
+from torchtitan_diloco.outer.origin import Takeover, is_replaced
 from torchtitan_diloco.outer.rollback import unpack
 
 TIMEOUT_S = 30.0
@@ -34,6 +35,12 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         length: The token budget, or the steps. A file that asks for more reopens a finished run.
         since: The epoch time at which its job began to train; 0 while it waits.
         ended: The epoch time at which it finished the run, or 0.
+        place: The cluster and the path of its folder. Release 0.8.0 lacks this field and the following ones.
+        amendments: The requests that its history has adopted, by id.
+        tokens: The merged tokens of its history.
+        has_left: Whether its job has stopped training.
+        sent: The epoch time of the mark.
+        takeovers: In the mark of an end, those of the final history.
     """
 
     island: int
@@ -45,6 +52,17 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     length: int = 0
     since: float = 0.0
     ended: float = 0.0
+    place: str = ""
+    amendments: dict[str, dict[str, Any]] = msgspec.field(default_factory=dict)
+    tokens: int = 0
+    has_left: bool = False
+    sent: float = 0.0
+    takeovers: tuple[Takeover, ...] = ()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the island has come without a model."""
+        return not (self.standing or self.since)
 
     @property
     def generation(self) -> int:
@@ -76,7 +94,7 @@ def current(marks: list[Mark]) -> list[Mark]:
     latest: dict[tuple[int, int, bool, bool], Mark] = {}
     for mark in marks:
         # The end of a run without an identity cannot be later than a repetition.
-        began = mark.began or int(bool(mark.standing))
+        began = mark.began or int(not mark.is_empty)
         if not is_replaced(began, mark.generation, replaces):
             key = mark.island, mark.began, bool(mark.since), bool(mark.ended)
             latest.pop(key, None)
@@ -84,10 +102,10 @@ def current(marks: list[Mark]) -> list[Mark]:
     return list(latest.values())
 
 
-def replica_ids(address: str) -> list[str]:
+def replica_ids(address: str, timeout_s: float = TIMEOUT_S) -> list[str]:
     """Return the ids from which a Lighthouse has had a heartbeat, with the latest one last. Raises Resumable."""
     try:
-        with direct_client(timeout=TIMEOUT_S, verify=True) as client:
+        with direct_client(timeout=timeout_s, verify=True) as client:
             page = client.get(f"{address.rstrip('/')}/status").raise_for_status()
     except httpx.HTTPError as error:
         raise Resumable(

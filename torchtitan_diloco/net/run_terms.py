@@ -15,7 +15,7 @@ TIMEOUT_S = 5.0
 
 
 def fetch_terms(config: RunConfig) -> dict[str, Any]:
-    """Return the run's ``terms`` and ``state`` as the hub stores them; nothing before the run has begun.
+    """Return the run's ``terms``, ``state`` and pending ``requests``; nothing before the run has begun.
 
     Raises:
         ConnectionError: No address leads to a hub that has the route. Releases up to 0.7.0 lack it.

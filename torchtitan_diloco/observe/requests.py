@@ -4,10 +4,17 @@ A later line withdraws a request that was reported to the user as failed.
 """
 
 import json
+import logging
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.durable import Lines, sync
+from torchtitan_diloco.errors import unwritable
+from torchtitan_diloco.outer.amendments import Amendment
+from torchtitan_diloco.outer.settings_in_effect import Request, still_wanted
+
+logger = logging.getLogger(__name__)
 
 FILE = "amendments.jsonl"
 
@@ -19,6 +26,25 @@ def ask(island_folder: Path, name: str, changes: dict[str, Any]) -> None:
     sync(island_folder / FILE)
 
 
+def ask_again(
+    island_folder: Path | None, requests: Mapping[str, Request], agreed: Sequence[Amendment]
+) -> None:
+    """Pass on the ``requests`` that another history has adopted, so that the one with the ``agreed`` amendments does too.
+
+    They keep their ids, and so their order. A request that this island has withdrawn stays withdrawn.
+    """
+    if island_folder is None:
+        return
+    known = {each.id for each in agreed} | {name for name, _ in _entries(island_folder)}
+    for name in sorted(requests.keys() - known):
+        if wanted := still_wanted(name, requests[name], agreed):
+            logger.info("this history lacks the amendment %s, so it is requested again", wanted)
+            try:
+                ask(island_folder, name, wanted)
+            except OSError as error:
+                logger.warning("%s", unwritable(island_folder / FILE, error))
+
+
 def take_back(run_folder: Path, name: str) -> None:
     """Permanently withdraw a request from all islands in ``run_folder``. Raises OSError."""
     for file in run_folder.glob(f"island-*/{FILE}"):
@@ -27,19 +53,20 @@ def take_back(run_folder: Path, name: str) -> None:
 
 
 def asked(island_folder: Path) -> dict[str, dict[str, Any]]:
-    """Return the active requests by id, skipping truncated lines."""
-    found: dict[str, dict[str, Any]] = {}
+    """Return the active requests by id."""
+    latest = dict(_entries(island_folder))
+    return {name: changes for name, changes in latest.items() if changes is not None}
+
+
+def _entries(island_folder: Path) -> Iterator[tuple[str, dict[str, Any] | None]]:
+    """Yield each line's id and changes, or None for a withdrawal. Truncated lines are skipped."""
     try:
         lines = (island_folder / FILE).read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:  # missing file or transient error
-        return {}
+        return
     for line in lines:
         try:
             request = json.loads(line)
-            if request.get("taken_back"):
-                found.pop(str(request["id"]), None)
-            else:
-                found[str(request["id"])] = dict(request["changes"])
+            yield str(request["id"]), None if request.get("taken_back") else dict(request["changes"])
         except (ValueError, KeyError, TypeError, AttributeError):
             continue
-    return found

@@ -6,21 +6,19 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torchtitan_diloco.outer.amendments import (
-    LR_SCALE,
+    AMENDABLE,
     NEWER,
     SYNC_EVERY,
     TOKENS,
     WEIGHTS,
     Amendment,
     Changes,
-    at,
     check,
 )
-from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.settings_in_effect import NOT_CONFIGURED, settings_in_effect, still_wanted
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
-NOT_CONFIGURED: dict[str, Any] = {WEIGHTS: {}, LR_SCALE: 1.0}
-"""The values before any amendment of the settings that have no key in the run's configuration."""
+REPLACED = "the run has adopted a later request for the same settings; to change them again, repeat `amend`"
 
 
 def new_request_id() -> str:
@@ -41,27 +39,29 @@ def needs_upgrade(key: str, where: str) -> str:
 
 def changes_of(
     request: Mapping[str, Any], slot: int, clock: SlotClock, agreed: Sequence[Amendment], *,
-    configured: Callable[[str], Any], sources: Sequence[str], overlap: int, steps: int,
+    configured: Callable[[str], Any], sources: Sequence[str], overlap: int, steps: int, name: str | None = None,
 ) -> Changes:  # fmt: skip
     """Return the changes for ``slot`` to adopt. Raises ValueError if the run cannot take them.
 
     Args:
-        request: Setting -> new value. The weights are a list in the order of ``sources``.
+        request: Setting -> new value. The weights are a list in the order of ``sources``, or a table by source.
         agreed: The amendments that the run has adopted.
         configured: Returns a setting's value in the configuration.
         steps: See ``require_exchange``.
+        name: The request's id, unless it is being made now. Settings that a later request has changed are left out.
     """
+    wanted = request if name is None else still_wanted(name, request, agreed)
+    if request and not wanted:
+        raise ValueError(f"{describe(request)}: {REPLACED}")
+    in_file = {key: configured(key) for key in (wanted.keys() & AMENDABLE.keys()) - {TOKENS, *NOT_CONFIGURED}}
+    before = settings_in_effect({**in_file, TOKENS: 0}, agreed, slot)
     pairs = {}
-    for key, value in request.items():
-        if key == WEIGHTS:
+    for key, value in wanted.items():
+        if key == WEIGHTS and isinstance(value, list):
             if len(value) != len(sources):
                 raise ValueError(f"--weights: give a number for each of the {len(sources)} [[data.sources]]")
             value = dict(zip(sources, value, strict=True))
-        if key == TOKENS:
-            pairs[key] = [AgreedBudget.of(agreed).tokens, value]
-        else:
-            initial = NOT_CONFIGURED[key] if key in NOT_CONFIGURED else configured(key)
-            pairs[key] = [at(agreed, key, initial, slot), value]
+        pairs[key] = [before.get(key), value]
     check(pairs)
     if TOKENS in pairs and not (clock.budget and pairs[TOKENS][1]):
         raise ValueError(f"{TOKENS}: only a run that has a token budget can be given another budget")

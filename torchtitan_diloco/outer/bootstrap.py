@@ -41,7 +41,7 @@ def absent_leader(recorded: Mapping[int, int], present: Mapping[int, int], reset
     lead = "after a rollback" if generation > own_generation else f"round {rounds}, against {own_rounds} here"
     return (
         f"island {leader} holds the run's model ({lead}) and is not running; "
-        f"start it too, even if it has finished. To abandon its work, {reset}"
+        f"start it too, even if it has finished. Only if its model is lost for good, {reset}"
     )
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.origin import AWAITED, RANDOM, origin_of, takeovers_of
+from torchtitan_diloco.outer.origin import AWAITED, RANDOM, Takeover, origin_of, takeovers_of
 from torchtitan_diloco.outer.rollback import generation_of, is_discarded, rollbacks_of, unpack
 
 MARK = 8
@@ -120,6 +120,16 @@ def fork_between(mine: State, theirs: State) -> Fork | None:
     return Fork(tuple(versions), slot, bool(takeover and takeover.is_overtaking))
 
 
+def fork_at_takeover(mine: State, theirs: Iterable[Takeover]) -> Fork | None:
+    """Like ``fork_between``, for a longer history of which only the takeovers are known."""
+    takeover = min({*takeovers_of(mine)} ^ {*theirs}, default=None)
+    if takeover is None:
+        return None
+    pairs = zip(mine["fragments"], takeover.versions, strict=True)
+    versions = tuple(min(entry["version"], version) for entry, version in pairs)
+    return None if sum(versions) == turn_of(mine) else Fork(versions, takeover.slot, takeover.is_overtaking)
+
+
 def is_ancestor(earlier: State, later: State) -> bool:
     """Return whether ``later`` has all commits of ``earlier``, as far as is known. A state is its own ancestor."""
     if generation_of(earlier) > generation_of(later) or was_discarded(earlier, later):
@@ -153,7 +163,7 @@ def _began_otherwise(intended: str, begun: str, *, has_trained: bool) -> str:
     mine, theirs = (names.get(each, f"the weights with digest {each[:12]}") for each in (intended, begun))
     remedy = "remove the setting from this island's file, which then gets the run's model"
     if has_trained:
-        remedy = "move this island's folder away"
+        remedy = "keep this island's folder, which may hold the only copy of its model, under another name"
     return (
         f"checkpoint.initial_load_path: this island begins with {mine}, but the run began with {theirs}; to join that "
         f"run, {remedy}. To begin with this island's weights instead, give all sites the same file and a new job.name"

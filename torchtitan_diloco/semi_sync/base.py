@@ -79,7 +79,7 @@ class Setup:
         request_checkpoint: Called on all ranks to save after the current step, whatever the interval.
         weights_at: The islands that load pretrained weights, as far as this island's settings show.
         tokens_ahead: Returns the tokens that the island can train in the rest of its job; 0 if that is unknown.
-        was_queued: Returns whether the island's job was waiting in a queue at a time, in epoch seconds.
+        was_queued: Unused. It stays for the programs that pass it.
     """
 
     config: SemiSyncConfig

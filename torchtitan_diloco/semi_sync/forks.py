@@ -107,7 +107,7 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
             return
         raise UserError(
             f"island {trace.island} has a diverged history, which cannot be saved to {kept} before loading the run's "
-            f"state ({error.strerror}); free disk space there (job.dump_folder), or move the island's folder away"
+            f"state ({error.strerror}); free disk space there (job.dump_folder), or copy the island's folder to a larger disk"
         ) from error
     if is_expected:
         cause = "a rollback" if is_rollback else "a history with more tokens"

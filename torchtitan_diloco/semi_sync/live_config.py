@@ -10,8 +10,9 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.requests import asked, take_back
 from torchtitan_diloco.outer.amendment_requests import changes_of, needs_upgrade
-from torchtitan_diloco.outer.amendments import LR_SCALE, NEWER, WEIGHTS, Amendment, Changes, at, history
+from torchtitan_diloco.outer.amendments import LR_SCALE, NEWER, WEIGHTS, Amendment, Changes, history
 from torchtitan_diloco.outer.budget import is_automatic
+from torchtitan_diloco.outer.settings_in_effect import repairs, settings_in_effect, still_wanted
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
 logger = logging.getLogger(__name__)
@@ -31,6 +32,7 @@ class LiveConfig:
         self._steps = steps
         self.agreed: tuple[Amendment, ...] = ()
         self._refused: set[str] = set()
+        self._acknowledged: set[str] = set()  # adopted by any history that this job has followed
 
     def wanted(
         self, slot: int, clock: SlotClock, sources: list[str], lacking: Callable[[str], str] = lambda key: ""
@@ -39,12 +41,16 @@ class LiveConfig:
 
         ``sources`` lists the island's corpora in configuration order. ``lacking`` is ``Transport.lacking``.
         """
-        found = clock.budget.request(self.agreed) if clock.budget else {}
+        found = repairs(self.agreed)
+        if clock.budget:
+            found |= clock.budget.request(self.agreed)
         if self._trace.folder is None:
             return found
         known = {amendment.id for amendment in self.agreed} | self._refused
         for name, changes in asked(self._trace.folder).items():
-            if name in known:
+            # A request of a lost history that a later one has replaced is no failure to report.
+            is_outdated = name in self._acknowledged and not still_wanted(name, changes, self.agreed)
+            if name in known or is_outdated:
                 continue
             try:
                 for key in changes.keys() & NEWER.keys():
@@ -59,6 +65,7 @@ class LiveConfig:
                     sources=sources,
                     overlap=self._config.overlap,
                     steps=self._steps,
+                    name=name,
                 )
             except ValueError as error:
                 self._refused.add(name)
@@ -85,7 +92,7 @@ class LiveConfig:
                 self._trace.event("amend", **amendment.to_json() | {"changes": changes})
                 for key, (before, after) in changes.items():
                     logger.info("from slot %d on %s = %s (was %s)", amendment.slot, key, after, before)
-        self.agreed = agreed
+        self.restore(agreed)
 
     def roll_back(self, agreed: tuple[Amendment, ...]) -> None:
         """Withdraw the requests that only the discarded history has adopted. They would otherwise be adopted again."""
@@ -101,11 +108,12 @@ class LiveConfig:
     def restore(self, agreed: tuple[Amendment, ...]) -> None:
         """Take a checkpoint's amendments, which were reported when they were adopted."""
         self.agreed = agreed
+        self._acknowledged.update(amendment.id for amendment in agreed)
 
     def weights(self, slot: int) -> dict[str, float]:
         """Return the amended mixture weights, by source."""
-        return dict(at(self.agreed, WEIGHTS, {}, slot))
+        return dict(settings_in_effect({}, self.agreed, slot)[WEIGHTS])
 
     def lr_scale(self, slot: int) -> float:
         """Return the factor on the inner learning rate for the steps that lead up to ``slot``."""
-        return float(at(self.agreed, LR_SCALE, 1.0, slot))
+        return float(settings_in_effect({}, self.agreed, slot)[LR_SCALE])

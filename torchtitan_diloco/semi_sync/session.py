@@ -11,21 +11,31 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.errors import Absent, Resumable
+from torchtitan_diloco.checkpoint.lost_histories import record_loss
+from torchtitan_diloco.errors import Absent, Resumable, RunEnded, unwritable
 from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport, Waiting
+from torchtitan_diloco.exchange.transport import (
+    EndedWithoutHistory,
+    Hello,
+    Joined,
+    LineageSuperseded,
+    Transport,
+    Waiting,
+)
 from torchtitan_diloco.net.hub_messages import DECODES_FOR_RDA
 from torchtitan_diloco.observe.events import NOT_JOINED
 from torchtitan_diloco.observe.reading import NEVER_MERGED
+from torchtitan_diloco.observe.requests import ask_again
 from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.tape import has_fused_rda
 from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.lineage import Fork, fork_between
 from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import ARITHMETIC, OuterState
+from torchtitan_diloco.outer.state import ARITHMETIC, OuterState, agreed_in
 from torchtitan_diloco.runtime import futures, time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
@@ -124,6 +134,11 @@ class Session:
         began = time.monotonic()
         try:
             joined = self.transport.join(hello, self.state)
+        except EndedWithoutHistory as ended:
+            self._record_loss(ended.fork)
+            raise RunEnded(
+                f"this island's work since slot {ended.fork.slot} is not in the final model: {ended}"
+            ) from None
         except Resumable as reason:
             has_waited = not setup.drain.reason or time.monotonic() - began > LONG_WAIT_S
             # A hub raises its own alerts about absent sites.
@@ -167,7 +182,6 @@ class Session:
             restored_standing=self.restored_standing,
             weights_at=setup.weights_at,
             tokens_ahead=setup.tokens_ahead,
-            was_queued=setup.was_queued,
         )
 
     def _require_latest_model(self, error: str) -> None:
@@ -253,6 +267,8 @@ class Session:
                 return None
             if fork := fork_between(before, outer.describe()):
                 self._abandon(fork)
+                # The user was told that the run has adopted these.
+                ask_again(self._setup.trace.folder, requests_of(agreed_in(before)), outer.amendments)
             # A member still gets the outcomes of its open slots. A new member gets none of its earlier ones.
             missed = math.inf if joined.new_member else outer.slot
             counted = self._account.reconcile(outer, joined.receipts, missed)
@@ -265,6 +281,16 @@ class Session:
         self._account.abandon(fork.versions)
         if self._setup.ledger:
             self._setup.ledger.fork(fork.slot)
+
+    def _record_loss(self, fork: Fork) -> None:
+        """Like ``_abandon``, without a state to load. The ledger stays, since the winner's site may yet lose its model."""
+        self._account.abandon(fork.versions)
+        self._account.open([self._account.pending(each.index) for each in self._fragments])
+        if folder := self._setup.trace.folder:
+            try:
+                record_loss(folder, self.state.describe(), fork)
+            except OSError as error:
+                logger.warning("%s", unwritable(folder, error))
 
     def discard(
         self, change: StateChange, sent: Mapping[int, PendingSync], flights: Iterable[PendingSync]

@@ -308,12 +308,14 @@ class TokenAccount:
             self._stored.generation = generation
         for fragment, total, tokens in zip(self.fragments, saved, held, strict=True):
             is_file_behind = total.merged > fragment.merged and not is_outdated
+            earlier: list[MergeTotal] = []
             if is_file_behind and "fork" in fragment.lost:
                 # The island has not saved since its history lost, and will abandon these merges again.
                 fragment.lost["fork"] = max(0, fragment.lost["fork"] - (total.merged - fragment.merged))
+                earlier = [each for each in fragment.history if each.version < total.version]
             if not self.joins or is_file_behind:
                 fragment.merged = total.merged
-                fragment.history = [total]
+                fragment.history = [*earlier, total]
                 fragment.sent = {}
                 self._stored.trained = max(
                     self._stored.trained, total.merged + sum(fragment.lost.values()) + tokens

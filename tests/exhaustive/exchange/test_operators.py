@@ -1,5 +1,7 @@
 """A run over gloo survives its operator: one final model from the intended beginning, and every chain ends."""
 
+import os
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -9,20 +11,26 @@ from tests.helpers.liveness.operated import OperatedCampaign
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.exchange.gloo import start_rule, starter
-from torchtitan_diloco.exchange.gloo.start_rule import Action
+from torchtitan_diloco.exchange.gloo import marker, membership, overtakings, start_rule, starter
+from torchtitan_diloco.net.mark_queries import standing_end
+from torchtitan_diloco.observe import requests
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
-from torchtitan_diloco.outer import lineage
+from torchtitan_diloco.outer import amendment_requests, lineage
+from torchtitan_diloco.outer.amendments import LR, LR_SCALE, TOKENS
 from torchtitan_diloco.outer.lineage import tokens_of
-from torchtitan_diloco.outer.origin import RANDOM, Origin
-from torchtitan_diloco.semi_sync import entry_gateway
+from torchtitan_diloco.outer.origin import RANDOM, UNKNOWN, Origin
+from torchtitan_diloco.outer.settings_in_effect import settings_in_effect
+from torchtitan_diloco.outer.state import agreed_in
+from torchtitan_diloco.semi_sync import entry_gateway, live_config, session
 
 FAULTS = (2,)
 REGRESSIONS = (
     1029,  # the last member is purged, and the other islands never run all at once
     2015,  # an island finishes a rolled-back run while it is cut off, and only its next job can mark that end
     3105,  # an island has sent later slots ahead when its history loses
+    133036,  # every site of a rolled-back run is purged, so the earlier end stands again
+    133050,  # a mark from before the first slot of a run without an identity outlasts the repetition
 )
 
 
@@ -48,32 +56,78 @@ def ignore_the_holders(monkeypatch):
 
 
 def ignore_the_identity(monkeypatch):
-    """An island that could start the run never asked for its end."""
-    decide = start_rule.decide
+    """Every run of a name believed the end of an earlier one."""
     monkeypatch.setattr(Origin, "at", lambda origin, now, replaces=0: origin)
     monkeypatch.setattr(start_rule, "standing_end", lambda marks: next((m for m in marks if m.ended), None))
+    monkeypatch.setattr(start_rule, "has_taken_part", lambda marks, island: False)
 
-    def start_first(facts):
-        decision = decide(replace(facts, marks=facts.marks and ()))
-        return decide(replace(facts, existed_at_end=True)) if decision.action is Action.WAIT else decision
 
-    monkeypatch.setattr(starter, "decide", start_first)
+def ignore_the_place(monkeypatch):
+    monkeypatch.setattr(marker, "require_own_place", lambda *_: None)
+
+
+def guess_a_repetition(monkeypatch):
+    def decide(facts):
+        decision = start_rule.decide(facts)
+        return (
+            start_rule.decide(replace(facts, marks=()))
+            if "holds the final model" in decision.why
+            else decision
+        )
+
+    monkeypatch.setattr(starter, "decide", decide)
+
+
+def let_an_old_run_fit_any(monkeypatch):
+    monkeypatch.setattr(membership, "EARLIEST", UNKNOWN)
+    monkeypatch.setattr(marker, "EARLIEST", UNKNOWN)
+
+
+def overtake_without_a_budget(monkeypatch):
+    """The end of a run also counted whatever its tokens."""
+
+    def decide(facts):
+        has_ended = standing_end(facts.marks or ()) and not facts.is_running
+        me = facts.me._replace(standing=1) if has_ended else facts.me
+        return start_rule.decide(replace(facts, me=me, may_overtake=True))
+
+    monkeypatch.setattr(starter, "decide", decide)
+
+
+def forget_the_amendments(monkeypatch):
+    monkeypatch.setattr(starter, "ask_again", lambda *_: None)
+    monkeypatch.setattr(session, "ask_again", lambda *_: None)
+
+
+def ignore_the_order_of_requests(monkeypatch):
+    """The older request returned with its site, because the overtaking one had never heard of it."""
+    forget_the_amendments(monkeypatch)
+    for module in (amendment_requests, live_config, requests):
+        monkeypatch.setattr(module, "still_wanted", lambda name, request, agreed: request)
+    monkeypatch.setattr(live_config, "repairs", lambda agreed: {})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "disable, action, finding",
+    "disable, actions, finding",
     [
-        (ignore_the_weights, "warm start", "begins from the wrong weights"),
-        (ignore_the_holders, "purge", "a second model begins"),
-        (ignore_the_identity, "repeat", "an old end stops island"),
+        (ignore_the_weights, ["warm start"], "begins from the wrong weights"),
+        (ignore_the_holders, ["purge"], "a second model begins"),
+        (ignore_the_identity, ["repeat"], "an old end stops island"),
+        (ignore_the_place, ["use_wrong_id"], "a second model begins"),
+        (guess_a_repetition, ["purge_finished"], "a second model begins"),
+        (let_an_old_run_fit_any, ["legacy", "repeat"], "an earlier run's model"),
+        (overtake_without_a_budget, ["no budget", "take_turns"], "shorter"),
+        (forget_the_amendments, ["amend", "take_turns"], "the final history lacks the amendment"),
+        (ignore_the_order_of_requests, ["amend", "take_turns"], "an older amendment has replaced"),
     ],
 )
-def test_the_search_finds_the_fault_that_each_rule_prevents(tmp_path, monkeypatch, disable, action, finding):
+def test_the_search_finds_the_fault_that_each_rule_prevents(tmp_path, monkeypatch, disable, actions, finding):
     disable(monkeypatch)
-    for seed in range(100):
+    overtake = disable in (overtake_without_a_budget, forget_the_amendments, ignore_the_order_of_requests)
+    for seed in range(200):
         try:
-            search(tmp_path / str(seed), seed, overtake=False, actions=[action])
+            search(tmp_path / str(seed), seed, overtake=overtake, actions=actions)
         except (AssertionError, RuntimeError) as error:
             if finding in str(error):
                 return
@@ -84,7 +138,8 @@ def test_the_search_finds_the_fault_that_each_rule_prevents(tmp_path, monkeypatc
 def run(tmp_path):
     """Island 1 is four times slower, and has left 40 tokens ahead of island 0."""
     shape = {"fragments": 2, "overlap": 2}
-    with campaign(tmp_path, islands=2, tokens=3000, kind=OperatedCampaign, overtake=True, shape=shape) as run:
+    settings = {"overtake": True, "shape": shape, "actions": ()}
+    with campaign(tmp_path, islands=2, tokens=3000, kind=OperatedCampaign, **settings) as run:
         large, small = run.sites
         large.step_s, small.step_s = 1.0, 4.0
         run.start_job(large, 100)
@@ -129,6 +184,109 @@ def test_the_overtaken_work_is_lost_without_an_alert_and_one_fork_is_kept(run):
     assert sum(entry["kind"] == "fork" for entry in entries) == 2
 
 
+def test_a_site_whose_overtakings_keep_losing_waits_until_its_user_resets_the_count(run):
+    large, small = run.sites
+    large.step_s = small.step_s = 1.0
+
+    def trains(site, seconds):
+        """Slurm promises the job far more time than it gets."""
+        before = tokens(site)
+        reason = run.start_job(site, 2000)
+        run.run(seconds)
+        run.drain(site)
+        run.run(200, reason.__len__)
+        return tokens(site) > before, reason[0]
+
+    for _ in range(overtakings.MOST_LOSSES):
+        assert trains(large, 40)[0] and trains(small, 50)[0] and tokens(small) > tokens(large)
+    has_trained, reason = trains(large, 150)
+    assert not has_trained and "has stopped overtaking" in reason
+    assert trains(small, 50)[0], "the site that is ahead goes on"
+    (large.folder / "island-0" / overtakings.FILE).unlink()
+    assert trains(large, 40)[0]
+
+
+def test_overtakings_that_win_are_not_counted(run):
+    large, small = run.sites
+    for _ in range(overtakings.MOST_LOSSES + 1):
+        assert tokens(small) > tokens(large)
+        reason = run.start_job(large, 250)
+        run.run(200)
+        run.start_job(small, 250)
+        run.run(320)
+        assert reason == ["walltime"]
+
+
+def test_an_amendment_survives_an_overtaking_and_an_older_one_does_not_return(run):
+    large, small = run.sites
+    run.start_job(small, 100)
+    run.ask_for(small, {LR_SCALE: 0.5, LR: 0.9})
+    run.run(150)
+    run.start_job(large, 500)
+    run.run(100)
+    assert settings_in_effect({LR: 1.0}, large.method.outer.amendments)[LR] == 0.9
+    run.ask_for(large, {LR_SCALE: 0.1})
+    run.run(200)
+    run.start_job(small, 150)
+    run.run(300)
+    for site in run.sites:
+        assert settings_in_effect({}, agreed_in(site.saved_state))[LR_SCALE] == 0.1
+    assert not [alert for alert in find_alerts(read_folders(small.folder)) if alert.active]
+
+
+def test_a_loser_that_only_hears_of_the_end_counts_its_fork_as_lost(run):
+    large, small = run.sites
+    lead = tokens(small) - tokens(large)
+    run.ask_for(large, {TOKENS: tokens(small) + 50})
+    run.start_job(large, 1000)
+    run.run(1000, lambda: large.done and not large.is_running)
+    for _ in range(2):
+        reason = run.start_job(small, 100)
+        run.run(100)
+        assert "is not in the final model" in reason[0]
+        account = read_folders(small.folder).summaries()[1].account
+        assert account.lost["fork"] == pytest.approx(lead, abs=run.config.sync_every)
+        assert account.trained == small.trained
+
+
+@pytest.mark.parametrize("way", ["nothing", "an old copy", "its folder", "the file"])
+def test_an_island_moves_only_with_its_folder_or_on_request(run, way):
+    large, _ = run.sites
+    run.start_job(large, 250)
+    run.run(300)
+    there = run.folder / "elsewhere"
+    moved = replace(large, folder=there, process=None, jobs=100)
+    if way in ("an old copy", "its folder"):
+        shutil.copytree(large.folder, there)
+    else:
+        run.delete_folder(moved)
+    if way == "an old copy":
+        run.start_job(large, 100)
+        run.run(150)
+    if way == "the file":
+        (there / "island-0").mkdir(parents=True)
+        (there / "island-0/moved-here").touch()
+    reason = run.start_job(moved, 60)
+    run.run(100)
+    is_refused = reason[0].startswith(
+        f"refused: island.id: island 0 of this run has its model at {large.folder}"
+    )
+    assert is_refused == (way in ("nothing", "an old copy")), reason
+
+
+def test_a_request_to_repeat_at_a_second_site_does_not_replace_the_new_run(run):
+    large, small = run.sites
+    for site in run.sites:
+        run.empty(site)
+        run.ask_to_start_again(site)
+    os.utime(small.folder / "island-1/resume-alone", (0, run.clock.now - 1))
+    run.start_job(large, 100)
+    run.run(150)
+    reason = run.start_job(small, 150)
+    run.run(200)
+    assert large.has_model and "island 0, which holds" in reason[0] and not small.has_model
+
+
 def test_a_finished_site_that_has_kept_its_folder_is_refused_by_the_repeated_run(tmp_path):
     with campaign(tmp_path, islands=2, tokens=160, kind=OperatedCampaign, overtake=False, actions=()) as run:
         first, kept = run.sites
@@ -137,6 +295,7 @@ def test_a_finished_site_that_has_kept_its_folder_is_refused_by_the_repeated_run
         run.run(1000, lambda: first.done and kept.done and not (first.is_running or kept.is_running))
         run.outdated = [kept]
         run.begin()
+        run.ask_to_start_again(first)
         run.run(5000, lambda: first.has_model)
         reason = run.start_job(kept, 1000)
         run.run(200)

@@ -38,12 +38,7 @@ class GlooSite(Site):
 
     def make_transport(self, merge):
         self.method.setup.started = self.process.started
-        self.method.setup.was_queued = self.was_queued
         return GlooTransport(self.island, self.lighthouse, TRANSPORT, merge)
-
-    def was_queued(self, when):
-        """A site's chain has been in its queue from the beginning."""
-        return True
 
     def _sleep(self, seconds, ready=bool):
         self.network.clock.sleep(seconds, ready)

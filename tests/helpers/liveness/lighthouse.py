@@ -128,6 +128,9 @@ class Client(nullcontext):
     def settings(self):
         return self._connect().settings, []
 
+    def can_amend(self, key):
+        return bool(self._connect())
+
     def step(self):
         return self._connect().step
 

@@ -1,11 +1,12 @@
-"""Gloo campaigns in which an operator acts too: purges, repetitions, warm starts, other budgets and rollbacks.
+"""Gloo campaigns in which an operator acts too: purges, wrong ids, repetitions, warm starts, amendments and rollbacks.
 
 Every site has its own folder and chain, and the Lighthouse keeps its marks as the `lighthouse` command does.
 """
 
 import json
 import math
-from dataclasses import dataclass, field
+import time
+from dataclasses import dataclass, field, replace
 from functools import partial
 from unittest import mock
 
@@ -13,19 +14,40 @@ from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.campaign import JOB_S, LIMIT_S, QUEUE_S, GlooSite
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE
 from tests.helpers.liveness.paced import PacedCampaign
+from tests.helpers.liveness.search import Marking
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.checkpoint.rollbacks import read_snapshot, write_request
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Unanswered, UserError
+from torchtitan_diloco.exchange.gloo.membership_file import OVERRIDE
+from torchtitan_diloco.exchange.gloo.start_rule import Action
+from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
-from torchtitan_diloco.observe.requests import ask
+from torchtitan_diloco.observe.requests import ask, asked
+from torchtitan_diloco.outer import amendments
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
-from torchtitan_diloco.outer.lineage import have_diverged, turn_of
+from torchtitan_diloco.outer.lineage import have_diverged, tokens_of, turn_of
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, rolled_back
+from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.state import OuterState, agreed_in
+from torchtitan_diloco.semi_sync.live_config import LiveConfig
 
 REQUEUES = 50
 """The jobs without progress after which a Slurm chain gives up."""
+STEPS, LARGE_BATCH = 160, 3
+"""The length of a run without a token budget, and the batch of its first site. The others have one sample."""
+DURING = (
+    *2 * ["purge"],
+    *4 * ["amend"],
+    "use_wrong_id",
+    "take_turns",
+    "raise_budget",
+    "lower_budget",
+    "restart_lighthouse",
+)
+"""What the operator does while the run trains."""
+MARK_S = 10.0
+"""An amendment outlasts its site's history once the site has had this long to tell the Lighthouse."""
 
 
 @dataclass
@@ -33,12 +55,18 @@ class OperatedSite(GlooSite):
     """Attributes:
     submitted: When its chain was submitted. None once that has ended.
     saves: All checkpoints so far, as targets for a rollback.
+    best: The highest generation and tokens that it has saved since its folder was last deleted.
+    queued_until: No job of its chain starts earlier.
+    took_part: Whether it has had the model of the latest run that has trained.
     """
 
     submitted: float | None = None
     job_end: float = 0.0
     saved_at: float = 0.0
     saves: list = field(default_factory=list)
+    best: tuple = (0, 0)
+    took_part: bool = False
+    queued_until: float = 0.0
 
     def run_job(self, seconds):
         self.job_end = self.network.clock.now + seconds
@@ -50,12 +78,11 @@ class OperatedSite(GlooSite):
             self.method.leave("failure")
             return f"refused: {error}"
 
-    def was_queued(self, when):
-        return self.submitted <= when < self.process.started
-
     def _train(self, learner):
-        setup, clock = self.method.setup, self.network.clock
-        setup.tokens_ahead = lambda: int((self.job_end - clock.now) / self.step_s) if self.saves else 0
+        setup, clock, batch = self.method.setup, self.network.clock, learner.batch_size
+        setup.tokens_ahead = lambda: (
+            batch * int((self.job_end - clock.now) / self.step_s) if self.saves else 0
+        )
         return super()._train(learner)
 
     def _save(self, learner, seconds=0.0):
@@ -63,6 +90,11 @@ class OperatedSite(GlooSite):
         if self.step:
             self.saves.append(self._saved)
             self.saved_at = self.network.clock.now
+        if self.has_model:
+            assert _rank_of(self) >= self.best, (
+                f"island {self.island.id} gives up its history for a shorter one"
+            )
+            self.best, self.took_part = _rank_of(self), True
 
     @property
     def has_model(self):
@@ -73,23 +105,40 @@ def _model_of(site):
     return generation_of(site.saved_state), site.saved_state["fragments"]
 
 
+def _budget_of(site):
+    return highest_budget(agreed_in(site.saved_state))
+
+
+def _rank_of(site):
+    return generation_of(site.saved_state), tokens_of(site.saved_state)
+
+
 class OperatedCampaign(Operator, PacedCampaign):
     """Attributes:
     finishers: The sites that have trained to the end since the run last began or was reopened.
     outdated: The sites whose folders the operator has forgotten to delete before a repetition.
+    acknowledged: By id, the requests of which `amend` has reported that the islands have agreed.
+    needs_person: Whether a purge or a late site may have ended a chain that the run needs.
+    has_hidden_end: Whether a site of a run with overtakings has finished out of the Lighthouse's reach.
+    overtakers: The islands that have gone on without the run's last member.
+    is_legacy: Whether the first run has no identity, as if a release before 0.8.0 had begun it.
     """
 
     site_class = OperatedSite
 
     def __init__(self, stack, folder, rng, islands, tokens, overtake=None, actions=None, **lighthouse):
         overtake = rng.random() < 0.5 if overtake is None else overtake
-        super().__init__(stack, folder, rng, islands, tokens, overtake=overtake, **lighthouse)
-        self.log.append(f"overtake = {overtake}")
-        self.network.keeper = MarkKeeper(folder / "lighthouse")
         self.actions = actions
+        if self.allowed("no budget") and (rng.random() < 0.25 or actions):
+            tokens = None
+        self.is_legacy = bool(self.allowed("legacy")) and rng.random() < 0.2
+        super().__init__(stack, folder, rng, islands, tokens, overtake=overtake, **lighthouse)
+        self.log.append(f"overtake = {overtake}, tokens = {tokens}, is_legacy = {self.is_legacy}")
+        self.network.keeper = MarkKeeper(folder / "lighthouse")
+        self.acknowledged, self.needs_person = {}, False
         self.finishers, self.outdated, self.purged = [], [], []
-        self.reopened_at, self.earlier_ends = None, []
-        self.has_unmarked_end = False
+        self.reopened_at, self.earlier_ends, self.earlier_rank = None, [], (0, 0)
+        self.has_unmarked_end = self.has_hidden_end = False
         commit = OuterState.commit
 
         def observe(state, *arguments):
@@ -98,6 +147,66 @@ class OperatedCampaign(Operator, PacedCampaign):
             return commit(state, *arguments)
 
         stack.enter_context(mock.patch.object(OuterState, "commit", observe))
+        self.clock.strftime, self.clock.gmtime = (
+            time.strftime,
+            time.gmtime,
+        )  # for the refusal of a live duplicate
+        self._observe_amendments(stack)
+        name_run = Starter.name_run
+
+        def name_unless_legacy(starter, state):
+            name_run(starter, state)
+            if self.is_legacy and self.runs == 1:
+                state.origin = None
+
+        stack.enter_context(mock.patch.object(Starter, "name_run", name_unless_legacy))
+        self.overtakers, start = set(), Starter.start
+
+        def observe_start(starter, decision, state):
+            if decision.action is Action.OVERTAKE:
+                self.overtakers.add(starter._hello.island)
+            start(starter, decision, state)
+
+        stack.enter_context(mock.patch.object(Starter, "start", observe_start))
+
+    def _observe_amendments(self, stack):
+        follow = LiveConfig.follow
+
+        def observe(config, agreed):
+            site = self.sites[config._trace.island]
+            known = requests_of(config.agreed)
+            if new := {name: each for name, each in requests_of(agreed).items() if name not in known}:
+                self.clock.spawn(partial(self._acknowledge, site, new, self.runs, self.reopened_at))
+            follow(config, agreed)
+
+        stack.enter_context(mock.patch.object(LiveConfig, "follow", observe))
+
+    def _acknowledge(self, site, requests, *epoch):
+        jobs = site.jobs
+        for _ in range(int(MARK_S)):
+            self.clock.sleep(1.0)
+            is_killed = site.jobs != jobs or not (site.is_running or site.saved_at > self.clock.now - MARK_S)
+            if is_killed or not self.network.reaches(site.island.id, LIGHTHOUSE):
+                return
+        if epoch == (self.runs, self.reopened_at):
+            self.note(f"island {site.island.id} has acknowledged {requests}")
+            self.acknowledged |= requests
+
+    def new_learner(self, island):
+        is_large = island == 0 and not self.tokens
+        return Marking(island, self.config.fragments, batch_size=LARGE_BATCH if is_large else 1)
+
+    def allowed(self, *names):
+        of_budgets = ("raise_budget", "lower_budget", "lengthen")
+        return [name for name in super().allowed(*names) if name not in of_budgets or self.tokens]
+
+    def write_files(self, candidates):
+        """A run without an identity cannot tell whose weights it awaits, so it starts from scratch."""
+        actions = self.actions
+        if self.is_legacy and not self.runs:
+            self.actions = ()
+        super().write_files(candidates)
+        self.actions = actions
 
     def folder_of(self, island):
         return self.folder / f"site-{island}"
@@ -106,6 +215,7 @@ class OperatedCampaign(Operator, PacedCampaign):
         site = super().add_site()
         site.weights_at = self.sites[0].weights_at
         site.tokens = self.sites[0].tokens
+        site.steps = site.steps if self.tokens else STEPS
         return site
 
     # ---- chains ----------------------------------------------------------------------------------------------------
@@ -117,14 +227,14 @@ class OperatedCampaign(Operator, PacedCampaign):
                 self.clock.spawn(partial(self._chain, site, site.submitted))
 
     def chain(self, site):
-        """Submit an added site. After the end, that would ask to repeat the run."""
-        if not self.finishers and not any(map(self._is_final, self.sites)):
-            self.submit(site)
+        """Submit an added site."""
+        self.submit(site)
 
     def _chain(self, site, submitted):
         waits = 0
         while True:
             self.clock.sleep(self.rng.expovariate(1 / QUEUE_S))
+            self.clock.wait_for(lambda: self.clock.now >= site.queued_until)
             if site.submitted != submitted:
                 return
             site.done = False
@@ -137,17 +247,24 @@ class OperatedCampaign(Operator, PacedCampaign):
                 return
             waits = waits + 1 if result[0].startswith("waited") else 0
             assert waits < REQUEUES or not self.finishers, f"island {site.island.id} never learns of the end"
-            if waits == 5:
+            if waits and waits % 5 == 0:
                 self._follow_remedy(site, result[0])
 
     def _follow_remedy(self, site, message):
-        """Submit the finished sites again, in the two cases in which only a person can end a site's wait.
+        """Submit the finished sites again, in the cases in which only a person can end a site's wait.
 
-        Either its file alone asks for more than the final model has, or the Lighthouse was down at the end.
+        Its file alone asks for more than the final model has, the Lighthouse was down at the end, or see ``needs_person``.
         """
-        asks_for_more = any(site.tokens > other.tokens for other in self.finishers)
+        if self.finishers and "cancel this site's jobs" in message:
+            self.note(f"the chain of island {site.island.id} is cancelled")
+            site.submitted = None
+        elif self.finishers and self.has_unmarked_end:
+            self.submit(*self.finishers)
+        elif self.needs_person and not self.finishers:
+            self.submit(*(other for other in self.sites if other not in self.outdated))
+        asks_for_more = self.tokens and any(site.tokens > other.tokens for other in self.finishers)
         has_unknown_end = self.has_unmarked_end and self.reopened_at is not None and not self.finishers
-        if (asks_for_more and "submit that site again" in message) or has_unknown_end:
+        if (asks_for_more and "submit that site" in message) or has_unknown_end:
             self.note(f"the sites are submitted again with the file of island {site.island.id}")
             for other in self.sites:
                 other.tokens = site.tokens
@@ -161,10 +278,13 @@ class OperatedCampaign(Operator, PacedCampaign):
             # Until the site that reopens a run has told the Lighthouse, the end stands.
             is_unknown = self.reopened_at is not None and not self._has_trained_since(self.reopened_at)
             has_ended = self.finishers or any(self._is_final(each) for each in self.sites)
-            assert has_ended or is_unknown or site in self.outdated, f"an old end stops island {number}"
+            # A site that the finished run never knew cannot tell a repetition from being late.
+            self.needs_person |= not (has_ended or site.took_part)
+            is_excused = is_unknown or self.needs_person or site in self.outdated
+            assert has_ended or is_excused, f"an old end stops island {number}"
         elif reason != "done":
             return False
-        elif site.tokens > highest_budget(agreed_in(site.saved_state)):  # the job has missed the edit
+        elif self._asks_for_more(site):  # the job has missed the edit
             self.finishers.append(site)
             self._reopen(self.sites)
             return False
@@ -172,10 +292,23 @@ class OperatedCampaign(Operator, PacedCampaign):
             is_unmarked_so_far = self.has_unmarked_end or not self.finishers
             self.has_unmarked_end = is_unmarked_so_far and not self.network.reaches(number, LIGHTHOUSE)
             self.finishers.append(site)
+            # If an end goes unmarked, an overtaken history can finish too. `export` selects the one with more tokens.
+            self.has_hidden_end |= self.lighthouse.overtake and not self.network.reaches(number, LIGHTHOUSE)
+            if self.has_hidden_end:
+                best = _model_of(max(self.finishers, key=_rank_of))
+                self.finishers = [each for each in self.finishers if _model_of(each) == best]
+            # After a purge, a site with a lower budget in its file may have been the first to finish.
+            highest = max(map(_budget_of, self.finishers))
+            self.finishers = [
+                each for each in self.finishers if _budget_of(each) == highest or not self.purged
+            ]
         return True
 
-    def _has_trained_since(self, time):
-        return any(time < at < self.clock.now - 60 for at in self.merged_at.values())
+    def _asks_for_more(self, site):
+        return bool(self.tokens) and site.tokens > _budget_of(site)
+
+    def _has_trained_since(self, when):
+        return any(when < at < self.clock.now - 60 for at in self.merged_at.values())
 
     def _is_final(self, site):
         """Whether the site's checkpoint is the last one of the budget in its file."""
@@ -183,7 +316,7 @@ class OperatedCampaign(Operator, PacedCampaign):
             return False
         agreed = agreed_in(site.saved_state)
         is_spent = site.saved_state["slot"] >= site.method.clock.amended(agreed).slots
-        return is_spent and site.tokens <= highest_budget(agreed)
+        return is_spent and not self._asks_for_more(site)
 
     # ---- what an operator does -------------------------------------------------------------------------------------
 
@@ -191,45 +324,111 @@ class OperatedCampaign(Operator, PacedCampaign):
         self.write_files([site for site in self.sites if site not in self.outdated])
         for site in self.sites:
             if site not in self.outdated:
-                self._empty(site)
+                self.empty(site)
         self.finishers, self.reopened_at, self.earlier_ends, self.purged = [], None, [], []
+        self.acknowledged, self.needs_person, self.earlier_rank = {}, False, (0, 0)
         self.commits.clear()
         self.submit(*(site for site in self.sites if site not in self.outdated))
 
-    def _empty(self, site):
+    def empty(self, site):
         self.kill(site)
         self.clock.run(0.1)
         self.delete_folder(site)
-        site.saves = []
+        site.saves, site.best = [], (0, 0)
         self.counted[site.island.id] = 0
 
     def purge(self):
-        """A reopened run may have no other chain, and its purged site then rightly waits for a person."""
-        site = self.rng.choice([self.sites[0], self.rng.choice(self.sites)])
-        others = [other for other in self.sites if other is not site and other not in self.outdated]
-        goes_on = self.reopened_at is None or all(
-            other.submitted is not None
-            and other.saved_at > self.reopened_at
-            and not other.done
-            and not (site.has_model and other.has_model and _model_of(other)[0] < _model_of(site)[0])
-            for other in others
-        )
-        if (
-            goes_on
-            and others
-            and site.submitted is not None
-            and not (site.done or self._is_final(site) or site in self.outdated)
-        ):
-            self.note(f"the folder of island {site.island.id} is purged")
-            self.purged.append(site)
-            self._empty(site)
+        self._purge(self.rng.choice([self.sites[0], self.rng.choice(self.sites)]))
+
+    def _purge(self, site):
+        """If the site had the only copy of a history, the run returns to the best one that is left."""
+        if site in self.outdated:
+            return
+        self.note(f"the folder of island {site.island.id} is purged")
+        self.purged.append(site)
+        self.empty(site)
+        self.finishers = [other for other in self.finishers if other is not site]
+        holders = [other for other in self.sites if other.has_model and other not in self.outdated]
+        if all(_rank_of(other) <= self.earlier_rank for other in holders):
+            # No history is left that has a slot in which to adopt an amendment.
+            self.earlier_ends, self.earlier_rank, self.acknowledged = [], (0, 0), {}
+        self.needs_person = True
+        self.submit(site)
 
     def lower_budget(self):
         if running := [site for site in self.sites if site.is_running and site.has_model]:
             site = self.rng.choice(running)
             tokens = max(self.tokens * 3 // 4, site.method.outer.merged_tokens + 60)
             self.note(f"the budget is amended to {tokens} at island {site.island.id}")
-            ask(site.folder / f"island-{site.island.id}", f"at-{self.clock.now}", {"training.tokens": tokens})
+            self.ask_for(site, {amendments.TOKENS: tokens})
+
+    def amend(self):
+        """Change any other setting, at a site that trains if there is one, and otherwise at a queued one."""
+        rng = self.rng
+        holders = [site for site in self.sites if site.has_model and site not in self.outdated]
+        training = [site for site in holders if self.merged_at.get(site.island.id, 0) > self.clock.now - 40]
+        requests = [
+            *4 * [{amendments.LR_SCALE: rng.uniform(0.1, 1)}],
+            {amendments.LR: rng.uniform(0.6, 1)},
+            {amendments.SYNC_EVERY: rng.choice([6, 7, 8])},
+            {amendments.SCHEDULE: "cosine", amendments.MIN_LR_FACTOR: rng.uniform(0.6, 1)},
+            {amendments.WEIGHTS: [rng.uniform(1, 9)]},
+        ]
+        if holders:
+            site, request = (
+                rng.choice(rng.choice([holders, *3 * [training or holders]])),
+                rng.choice(requests),
+            )
+            self.note(f"island {site.island.id} is asked for {request}")
+            self.ask_for(site, request)
+
+    def take_turns(self):
+        """Have one site train alone, and then stay queued while the others may overtake it. Each side may be amended."""
+
+        def holders():
+            return [site for site in self.sites if site.has_model and site not in self.outdated]
+
+        self.run(2 * JOB_S, lambda: len(holders()) > 1 or self.finishers)
+        if len(holders()) < 2:
+            return
+        first, *others = holders()
+        self.note(f"island {first.island.id} and the others take turns")
+        self._take_turn([first], self.rng.uniform(30, 200), is_amended=True)
+        first.queued_until = self.clock.now + self.rng.choice([250, 400, 3000])
+        self._take_turn(others, 60.0, is_amended=self.rng.random() < 0.5)
+
+    def _take_turn(self, sites, seconds, is_amended):
+        queued = [site for site in self.sites if site not in sites]
+        until = [site.queued_until for site in queued]
+        for site in queued:
+            site.queued_until = math.inf
+        self.drain(*queued)
+        began = self.clock.now + 20
+        self.run(4 * JOB_S, lambda: self.finishers or any(at > began for at in self.merged_at.values()))
+        if self.allowed("amend") and is_amended and not self.finishers:
+            self.ask_for(sites[0], {amendments.LR_SCALE: self.rng.uniform(0.1, 1)})
+        self.run(seconds, self.finishers.__len__)
+        for site, when in zip(queued, until, strict=True):
+            site.queued_until = when
+
+    def ask_for(self, site, request):
+        ask(site.folder / f"island-{site.island.id}", f"{self.clock.now:017.6f}", request)
+
+    def use_wrong_id(self):
+        """Submit one job of a site's island at another site."""
+        if holders := [site for site in self.sites if site.has_model and site not in self.outdated]:
+            site = self.rng.choice([holders[0], self.rng.choice(holders)])
+            self.note(f"island {site.island.id} is submitted at another site")
+            wrong = replace(site, folder=self.folder / "wrong-site", process=None, saves=[], best=(0, 0))
+            self.delete_folder(wrong)
+            wrong.jobs += 1000
+            result = self.start_job(wrong, JOB_S)
+            self.run(LIMIT_S, result.__len__)
+            assert not wrong.has_model, "an island has trained at the wrong site"
+
+    def purge_finished(self):
+        """Purge a site after the end, and submit it again."""
+        self._purge(self.rng.choice([self.sites[0], self.rng.choice(self.finishers)]))
 
     def restart_lighthouse(self):
         self.note("the Lighthouse is restarted")
@@ -240,14 +439,23 @@ class OperatedCampaign(Operator, PacedCampaign):
             site.submitted = None
         self.kill(*self.sites)
         self.clock.run(1.0)
-        # A Lighthouse that was down at the end takes the run for unfinished, and rightly protects a remaining model.
-        forgotten = [site for site in self.sites[1:] if site.has_model and not self.has_unmarked_end]
-        self.outdated = self.rng.sample(forgotten, 1) if forgotten and self.rng.random() < 0.3 else []
+        forgotten = [site for site in self.sites[1:] if site.has_model]
+        self.outdated = self.rng.sample(forgotten, 1) if forgotten and self.rng.random() < 0.4 else []
         self.begin()
-        if self.outdated:
-            began = self.clock.now
-            self.run(LIMIT_S, lambda: any(at > began for at in self.merged_at.values()))
-            self.submit(*self.outdated)
+        # Without the request, the run starts again only once every holder has come back empty.
+        if self.outdated or self.rng.random() < 0.3:
+            self.ask_to_start_again(self.sites[min(self.sites[0].weights_at, default=0)])
+        began = self.clock.now
+        self.run(LIMIT_S, lambda: any(at > began for at in self.merged_at.values()))
+        for site in self.sites:
+            site.took_part = False
+        self.submit(*self.sites)
+
+    def ask_to_start_again(self, site):
+        self.note(f"island {site.island.id} is asked to start the run again")
+        folder = site.folder / f"island-{site.island.id}"
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / OVERRIDE).touch()
 
     def lengthen(self):
         sites = self.rng.choice([self.sites, self.finishers[-1:]])
@@ -272,14 +480,17 @@ class OperatedCampaign(Operator, PacedCampaign):
         write_outer(snapshot, {"outer": outer}, tensors)
         description = rolled_back(outer, step, rollbacks_of(final), self.clock.now)
         write_request(site.folder, read_snapshot(snapshot, step), description)
+        kept = requests_of(agreed_in(outer))
+        self.acknowledged = {name: request for name, request in self.acknowledged.items() if name in kept}
         others = self.rng.choice([self.sites, []])
-        # Submitting a site without a checkpoint would ask to repeat the run, so that waits until the run trains again.
-        self._reopen([site, *(other for other in others if other.has_model)])
+        self._reopen([site, *others])
+        # A site that starts before the Lighthouse has heard of the rollback ends its chain.
         self.run(LIMIT_S, lambda: self.finishers or site.saved_at > self.reopened_at)
         self.submit(*(other for other in others if other not in self.outdated and not self.finishers))
 
     def _reopen(self, sites):
         self.earlier_ends += map(_model_of, self.finishers)
+        self.earlier_rank = max([self.earlier_rank, *map(_rank_of, self.finishers)])
         self.finishers, self.reopened_at = [], self.clock.now
         self.submit(*(site for site in sites if site not in self.outdated))
 
@@ -289,7 +500,7 @@ class OperatedCampaign(Operator, PacedCampaign):
         self._change_speeds()
         self.begin()
         self._finish(faults)
-        later = self.allowed("repeat", "lengthen", "roll_back")
+        later = self.allowed("repeat", "lengthen", "roll_back", "purge_finished")
         for name in self.rng.sample(later, min(2, len(later))):
             if self.rng.random() < 0.5:
                 self.restart_lighthouse()
@@ -305,9 +516,9 @@ class OperatedCampaign(Operator, PacedCampaign):
         self.run(LIMIT_S, lambda: self.finishers or any(at > began for at in self.merged_at.values()))
         for count in faults:
             self.clock.spawn(partial(self._disturb, count))
-        during = self.allowed("purge", "purge", "raise_budget", "lower_budget", "restart_lighthouse")
-        for name in self.rng.choices(during, k=3) if during else ():
-            self.run(self.rng.uniform(0, 400), self.finishers.__len__)
+        during = self.allowed(*DURING)
+        for name in self.rng.choices(during, k=6) if during else ():
+            self.run(self.rng.uniform(0, 200), self.finishers.__len__)
             if not self.finishers:
                 getattr(self, name)()
         self.run(LIMIT_S, lambda: self.finishers and not any(site.is_running for site in self.sites))
@@ -330,7 +541,11 @@ class OperatedCampaign(Operator, PacedCampaign):
 
     def require_one_history(self):
         sites = [site for site in self.sites if site not in self.outdated]
-        if not self.lighthouse.overtake:
+        for site in (site for site in sites if site.has_model):
+            lineage = site.saved_state["fragments"][0]["lineage"]
+            is_known = (0, lineage) in self.commits or not site.saved_state["fragments"][0]["version"]
+            assert is_known, f"island {site.island.id} has taken an earlier run's model"
+        if not (self.lighthouse.overtake or self.purged):
             latest = max((generation_of(site.saved_state) for site in sites if site.has_model), default=0)
             states = [site.saved_state for site in sites if site.has_model]
             states = [state for state in states if generation_of(state) == latest]
@@ -343,10 +558,13 @@ class OperatedCampaign(Operator, PacedCampaign):
 
     def account_error(self, site):
         """An account remembers only some of its merges, and interpolates the point of a rollback or a fork."""
-        if site in self.purged:
+        # A site that has lost at the end continues its own history if the winner is purged.
+        if site in self.purged or (self.purged and list(site.folder.glob("*/lost.json"))):
             return math.inf
         has_gone_back = site.method.rollbacks or "fork" in site.method.token_account.counts().lost
-        return 2 * self.config.sync_every if has_gone_back else 0
+        # A site that overtakes after a crash takes back the merges since its checkpoint, although the winner may have them.
+        has_gone_back = has_gone_back or site.island.id in self.overtakers
+        return 2 * self.config.sync_every * site.learner.batch_size if has_gone_back else 0
 
     def budget_of(self, state):
         return AgreedBudget.of(agreed_in(state)).tokens
@@ -357,6 +575,28 @@ class OperatedCampaign(Operator, PacedCampaign):
         for site in self.finishers:
             assert _model_of(site) == _model_of(first), "there are two final models"
             self.require_beginning(site.learner.model)
+        self._require_longest_history(first)
+        self._require_amendments(first)
         folders = [site.folder for site in self.sites if site not in self.outdated and site.folder.exists()]
         for audited in [folders, *([folder] for folder in folders)]:
             assert not (problems := audit_run(audited).problems), f"the audit of {audited} fails: {problems}"
+
+    def _require_longest_history(self, finisher):
+        """A site whose chain goes on may yet finish a longer history, or reopen the run."""
+        for site in self.sites:
+            has_given_up = site.has_model and site.submitted is None and site not in self.outdated
+            assert not has_given_up or _rank_of(site) <= _rank_of(finisher), "a shorter history ends the run"
+
+    def _require_amendments(self, finisher):
+        """Require the latest request for each setting, of those that were acknowledged or that the final history has."""
+        if self.purged and any(site.has_model and _rank_of(site) > _rank_of(finisher) for site in self.sites):
+            return  # a purged site has fetched an earlier final model, and lengthens the run again
+        adopted = requests_of(agreed_in(finisher.saved_state))
+        in_effect = {key: value for request in adopted.values() for key, value in request.items()}
+        # After a purge, the only history that is left may have no slot in which to adopt a request. That then waits.
+        waiting = asked(finisher.folder / f"island-{finisher.island.id}") if self.purged else {}
+        due = {name: request for name, request in self.acknowledged.items() if name not in waiting}
+        requests = dict(sorted((adopted | due).items()))
+        for key, name in {key: name for name, request in requests.items() for key in request}.items():
+            assert name in adopted, f"the final history lacks the amendment {requests[name]}"
+            assert in_effect[key] == requests[name][key], f"an older amendment has replaced {requests[name]}"

@@ -32,18 +32,22 @@ MERGES = 3
 
 
 class Marking(LeasedFeed):
-    """Each step adds 1 to the coordinate of its sample, in every fragment."""
+    """Each step adds 1 to the coordinates of its samples, in every fragment."""
 
-    def __init__(self, island, fragments, samples=SAMPLES):
-        super().__init__([source(samples=samples, shards=6)], 1, island)
+    def __init__(self, island, fragments, samples=SAMPLES, batch_size=1):
+        super().__init__([source(samples=samples, shards=6)], batch_size, island)
         self.model = nn.ParameterList(torch.zeros(SAMPLES * EPOCHS) for _ in range(fragments))
         self.replica = Replica([self.model], [])
+
+    def weigh(self, weights):
+        """The only source has all samples, whatever its weight."""
 
     def train(self, step):
         _, ids, epochs = self.next_batch()
         for weight in self.model:
-            weight.data[int(epochs[0]) * self.sources[0].samples + int(ids[0])] += 1
-        return 1
+            for epoch, sample in zip(epochs, ids, strict=True):
+                weight.data[int(epoch) * self.sources[0].samples + int(sample)] += 1
+        return len(ids)
 
 
 class History:

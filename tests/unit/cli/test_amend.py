@@ -9,6 +9,7 @@ import pytest
 
 from torchtitan_diloco.cli.amend import main
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.requests import asked
 from torchtitan_diloco.outer.amendments import adopt, at
 
@@ -174,9 +175,13 @@ def test_a_change_aborted_by_the_end_of_the_run_does_not_apply_on_resume(
     assert asked(run / "island-0") == asked(run / "island-2") == {}
 
 
-def test_a_folder_without_the_file_of_the_run_is_refused(run: Path) -> None:
+def test_a_folder_without_the_file_of_the_run_takes_all_but_a_budget(run: Path) -> None:
     (run / "config.toml").unlink()
-    with pytest.raises(
-        UserError, match=r"has no config\.toml, which only `run` writes; give the run's TOML file"
-    ):
-        main([str(run), *H])
+    for island in (0, 2):
+        trace = Trace(run / f"island-{island}", island, "job")
+        trace.event("start", method="diloco")
+        trace.close()
+    assert main([str(run), *H, "--no-wait"]) == 0
+    assert list(asked(run / "island-2").values()) == [{"semi_sync.sync_every": 50}]
+    with pytest.raises(UserError, match=r"has no config\.toml to check a budget against"):
+        main([str(run), "--training.tokens", "5000"])

@@ -108,6 +108,16 @@ def test_the_small_recipe_is_what_init_writes_for_its_sites(command):
     assert recipe["training.steps"] == pytest.approx(written["training.steps"], rel=0.02)
 
 
+def test_with_a_lighthouse_each_site_is_told_its_files_and_its_own_command(command):
+    Path("sites").mkdir()
+    for name in ("alpha", "beta"):
+        Path(f"sites/{name}.toml").write_text('gpus_per_node = 4\ngpu = "H100"\nnetwork = "mutual"\n')
+    printed = " ".join(command(f"init --sites alpha beta {WAN}").split())
+    for island, name in enumerate(("alpha", "beta")):
+        files = f"Only at {name}, which is island {island}, with run.toml, sites/alpha.toml, sites/beta.toml:"
+        assert f"{files} torchtitan-diloco slurm submit run.toml --island {island} " in printed
+
+
 def test_a_slower_link_gets_a_longer_interval_and_text_stays_text(command):
     printed = command(
         'init --sites lumi lumi --wan 50Mbit,25ms --nodes 1 3 --tokens 5B --text $(a)" --host [::1]:8443'

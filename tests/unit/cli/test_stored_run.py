@@ -182,7 +182,33 @@ def test_a_higher_budget_is_accepted_and_a_lower_one_is_not_ignored_silently(com
     edit("training.tokens", 400_000)
     assert "warning: training.tokens" not in (said := command(SUBMIT)) and "updated jobs" in said
     edit("training.tokens", 200_000)
-    assert "has no effect, because the run has adopted 300,000" in command(SUBMIT)
+    said = command(SUBMIT, code=2)
+    assert "has no effect, because the run has adopted 300,000" in said
+    assert "amend run.toml --training.tokens 200000`" in said
+
+
+def test_an_edit_that_an_amendment_overrides_passes_once_it_is_requested_too(command):
+    lose_the_hub()
+    command("amend outputs/run --semi_sync.outer.lr 0.3 --no-wait")
+    assert "has no effect, because the run has adopted 0.3 from `amend`" in command("validate run.toml")
+    edit("semi_sync.outer.lr", 0.4)
+    assert "amend run.toml --semi_sync.outer.lr 0.4`" in command(SUBMIT, code=2)
+    command("amend run.toml --semi_sync.outer.lr 0.4 --no-wait")
+    assert "semi_sync.outer.lr: 0.4 has no effect" not in command(SUBMIT)
+
+
+def test_a_request_that_waits_at_the_hub_counts_at_the_sites_and_on_its_host(command, trained):
+    with chdir(trained / "hub"):
+        command("amend run.toml --training.tokens 250000 --no-wait")
+    try:
+        assert "adopted 250,000 from `amend`" in command(SUBMIT)
+        shutil.copy(trained / "hub/outputs/run/syncer/amendments.json", "../hub/outputs/run/syncer")
+        with chdir("../hub"):
+            edit("training.tokens", 200_000)
+            assert "amend run.toml --training.tokens 200000`" in command("hub init run.toml", code=2)
+    finally:  # the other tests share this hub
+        with chdir(trained / "hub"):
+            command("amend run.toml --training.tokens 300000 --no-wait")
 
 
 def test_a_corpus_may_move_and_may_be_absent(command):

@@ -85,7 +85,8 @@ class IslandConfig:
     port: int = 0
     """Port for peers; 0 = a free one."""
     amend: bool = False
-    """With a hub, resume a stopped run with this island's changed settings; otherwise a mismatch is rejected."""
+    """With a hub, resume a stopped run with this island's changed settings; otherwise a mismatch is rejected. It can change
+    `[semi_sync]` apart from the fragments, the run's length and `data.assignment`, but never the model or the data."""
     own_sync_every: int | None = None
     """This island's own sync interval (H): the inner steps that it takes while the run advances by `semi_sync.sync_every`
     steps; absent = `semi_sync.sync_every`."""
@@ -156,8 +157,9 @@ class LighthouseConfig:
     `semi_sync.found`, and must be the same at all sites; absent = none. If only other islands have
     `checkpoint.initial_load_path`, the first of them starts the run."""
     overtake: bool = False
-    """With gloo, a site whose checkpoint is behind trains on while the newest model is at a queued site, if it can pass that
-    model in half of the rest of its job. The history with more tokens wins, and the other one's work is lost."""
+    """With gloo and a token budget, a site whose checkpoint is behind trains on while the newest model is at a queued site,
+    if it can pass that model in half of the rest of its job. The history with more tokens wins, and the other one's work is
+    lost."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -90,6 +90,11 @@ def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
             f"lighthouse.first_island ({first}) is not one of this file's islands, and a new run waits for that island",
             "give the id of an island",
         )
+    if config.lighthouse.overtake and not (config.training.tokens or config.training.cooldown_tokens):
+        yield Finding(
+            "lighthouse.overtake: has no effect without a token budget, so a site that is behind waits for the newest model",
+            "set training.tokens, or remove lighthouse.overtake",
+        )
     if sync.num_islands == 1:
         return
     if first is not None and sync.found != "wait_all":

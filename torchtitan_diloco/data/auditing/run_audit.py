@@ -32,6 +32,13 @@ def audit_run(runs: Sequence[Path], *, setting: str = "RUN", events: Run | None 
     for run in runs:
         if not (paths := _ledgers(run)):
             problem = "has no island-*/" + LEDGER if run.is_dir() else "is not a folder"
+            if any((run / name).exists() for name in ("syncer", "lighthouse.marks")) and not any(
+                run.glob("island-*")
+            ):
+                raise UserError(
+                    f"{setting}: {run} is the folder of a hub or a Lighthouse, and the ledgers are only at the sites; "
+                    f"copy each site's island-N/{LEDGER} into one folder, or run the audit at a site"
+                )
             raise UserError(
                 f"{setting}: {run} {problem}; give the folder of a run that read [[data.sources]] (no ledger is kept "
                 'with training.dataset, or by several islands with semi_sync.method = "none")'

@@ -126,7 +126,7 @@ class Connection:
         if state is not None:
             self.marker.hold(state)
         self.is_open = True
-        self.membership.start(REACH_S)
+        self.membership.start(REACH_S, self.marker.check_place)
         self._pauses.start()
 
     def _may_send_heartbeats(self) -> bool:

@@ -1,22 +1,22 @@
 """Write an island's marks at the Lighthouse, and read those of its run. ``net.run_marks`` explains what they are."""
 
 from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
 
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo import progress_marks
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
+from torchtitan_diloco.exchange.gloo.place import place_of, require_own_place
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
-from torchtitan_diloco.exchange.gloo.start_rule import (
-    finished_islands,
-    latest_marks,
-    marks_of_run,
-    standing_end,
-)
 from torchtitan_diloco.exchange.transport import Hello
+from torchtitan_diloco.net.mark_queries import finished_islands, latest_marks, marks_of_run, standing_end
 from torchtitan_diloco.net.run_marks import Mark, name_digest, parse, replica_ids, spell
 from torchtitan_diloco.outer.budget import highest_budget
-from torchtitan_diloco.outer.origin import UNKNOWN, Origin, is_replaced
+from torchtitan_diloco.outer.origin import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
 from torchtitan_diloco.outer.rollback import unpack
+from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
 
@@ -41,6 +41,10 @@ class Marker:
         self.origin: Origin | None = None
         self.is_new = True
         self.length = 0
+        self._place = place_of(hello.folder)
+        self._requests: dict[str, dict[str, Any]] = {}
+        self._tokens = 0
+        self._takeovers: tuple[Takeover, ...] = ()
         self._fragments = 1
         self._since = 0.0
         self._marked = Mark(hello.island)
@@ -51,6 +55,9 @@ class Marker:
         """Follow the state that the island continues from."""
         self.origin = state.origin
         self.is_new = not state.turn
+        self._requests = requests_of(state.amendments)
+        self._tokens = state.merged_tokens
+        self._takeovers = state.takeovers
         self._fragments = len(state.states)
         if clock := self._hello.clock:
             budget = clock.budget
@@ -83,11 +90,20 @@ class Marker:
     def _generation(self) -> int:
         return unpack(self._primary.standing)[0]
 
+    def check_place(self) -> None:
+        """Raise UserError if the island's model is at another place. Peers would take this job for a purged site."""
+        if self._is_needed:
+            self.require_own_place(self._of_own_run())
+
+    def require_own_place(self, marks: list[Mark]) -> None:
+        """Like ``check_place``, with marks that have been read."""
+        require_own_place(self._describe(), marks, self._primary.file)
+
     def shows_repetition(self) -> bool:
         """Return whether the island's run has been started again under its name."""
         with suppress(Resumable):
             replaces = max((mark.replaces for mark in self.read(self._generation)), default=0)
-            return is_replaced((self.origin or UNKNOWN).began, self._generation, replaces)
+            return is_replaced((self.origin or EARLIEST).began, self._generation, replaces)
         return False
 
     def shows_rollback(self) -> bool:
@@ -115,23 +131,31 @@ class Marker:
         if self._is_needed and (is_due or has_news):
             self._send(mark)
 
+    def mark_repetition(self, state: OuterState) -> None:
+        """Mark at once that ``state`` starts the run again, so that a crash before the next view does not undo that."""
+        self.hold(state)
+        self._since = self._since or time.time()
+        if self._is_needed:
+            self._send(self._describe(self._since))
+
     def mark_wait(self) -> Mark:
         """Mark what a waiting island holds, and return that mark."""
-        mark = Mark(self._hello.island) if self.is_new else self._describe()
+        mark = Mark(self._hello.island, place=self._place) if self.is_new else self._describe()
         if self._is_needed:
             self._send(mark)
         return mark
 
     def mark_departure(self, *, has_finished: bool) -> None:
         """Mark where a running island stops. Call before the departure is announced, when waiting peers read the marks."""
-        if self._membership.lost_since is not None:
+        # The end is worth a try during an outage, which may be over since the last heartbeat.
+        if self._membership.lost_since is not None and (self._hello.finished or not has_finished):
             return
         if has_finished and self.length:
             # A later job of a finished island must not make the end seem more recent.
             if not (self._hello.finished and self._hello.island in self.finished_islands()):
-                self._send(self._describe(ended=time.time()))
-        elif self._is_needed and self._since and (mark := self._describe(self._since)) != self._marked:
-            self._send(mark)
+                self._send(replace(self._describe(ended=time.time()), takeovers=self._takeovers))
+        elif self._is_needed and self._since:
+            self._send(replace(self._describe(self._since), has_left=True))
 
     def _describe(self, since: float = 0.0, ended: float = 0.0) -> Mark:
         origin = self.origin or UNKNOWN
@@ -146,15 +170,19 @@ class Marker:
             length=self.length,
             since=since,
             ended=ended,
+            place=self._place,
+            amendments=self._requests,
+            tokens=self._tokens,
         )
 
     def _send(self, mark: Mark) -> None:
         restarts = self._membership.restarts
-        if self._membership.mark(spell(self._name, [mark])):
+        if self._membership.mark(spell(self._name, [replace(mark, sent=round(time.time()))])):
             self._marked, self._restarts = mark, restarts
             self._next_mark = time.monotonic() + progress_marks.MARK_EVERY_S
 
 
 def _outline(mark: Mark) -> tuple[object, ...]:
     """Return all but the progress, apart from whether there is any."""
-    return mark.began, mark.generation, bool(mark.standing), mark.term, mark.holders, mark.length, mark.since
+    history = mark.began, mark.generation, bool(mark.standing), mark.term, mark.amendments
+    return *history, mark.holders, mark.length, mark.since

@@ -20,7 +20,7 @@ from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, end_mark_of, mark_of
 from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.net.torchft_support import import_failure
-from torchtitan_diloco.outer.origin import Origin, is_replaced
+from torchtitan_diloco.outer.origin import EARLIEST, Origin, is_replaced
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import standing, unpack
@@ -145,9 +145,11 @@ def of_replaced_runs(peers: list[Peer], replaces: int = 0) -> list[Peer]:
 
     The run that repeats it is another peer's, or else one that ``replaces`` describes (see ``Origin``).
     """
-    origins = {p.member: p.note.origin for p in peers if p.note and p.note.origin}
+    # An island of a release before 0.8.0 does not tell its origin, so it may belong to any run.
+    notes = {p.member: p.note for p in peers if p.note and p.note.is_new is not None}
+    origins = {member: note.origin or EARLIEST for member, note in notes.items()}
     replaces = max([replaces, *(origin.replaces for origin in origins.values())])
-    trained = [p for p in peers if p.note and not p.note.is_new and p.member in origins]
+    trained = [p for p in peers if p.member in notes and not notes[p.member].is_new]
     return [p for p in trained if is_replaced(origins[p.member].began, p.generation, replaces)]
 
 
@@ -248,8 +250,11 @@ class Membership:
         self.lost_since: float | None = None
         self._threads: list[threading.Thread] = []
 
-    def start(self, patience_s: float) -> None:
-        """Raises UserError when the Lighthouse cannot be reached within ``patience_s``."""
+    def start(self, patience_s: float, check: Callable[[], None] = lambda: None) -> None:
+        """Raises UserError when the Lighthouse cannot be reached within ``patience_s``.
+
+        ``check`` is called once it answers, and may raise before any peer has seen this island.
+        """
         deadline = time.monotonic() + patience_s
         while True:
             try:
@@ -262,6 +267,7 @@ class Membership:
                         "start one with `torchtitan-diloco lighthouse` or correct the address"
                     ) from error
                 time.sleep(0.5)
+        check()
         self._answered_at = time.monotonic()
         on_failure = end_training_unless(self._stop.is_set)
         self._threads = [

@@ -1,4 +1,4 @@
-"""The files of the restart rule in an island's folder: the saved membership, and the user's override."""
+"""The files of the restart rule in an island's folder: the saved membership, and the user's requests."""
 
 import logging
 import os
@@ -15,6 +15,7 @@ logger = logging.getLogger(__name__)
 
 FILE = "membership.json"
 OVERRIDE = "resume-alone"
+MOVED = "moved-here"
 FORMAT = 1
 
 
@@ -29,7 +30,8 @@ class MembershipFile:
     ``PrimaryComponent`` owns it on rank 0, and runs one ``write`` at a time.
 
     Attributes:
-        override: The file with which the user lets this island resume alone.
+        override: The file with which the user lets this island resume alone, or start the run again if it has no checkpoint.
+        moved: The file with which the user says that the island has moved here without its newest checkpoint.
         is_damaged: Whether ``read`` has found an unusable file.
         has_failed: Whether the latest write has failed.
     """
@@ -37,6 +39,7 @@ class MembershipFile:
     def __init__(self, folder: Path | None) -> None:
         self._path = folder and folder / FILE
         self.override = folder and folder.absolute() / OVERRIDE
+        self.moved = folder and folder.absolute() / MOVED
         self.is_damaged = False
         self._written = SavedMembership()
         self.has_failed = False
@@ -78,12 +81,19 @@ class MembershipFile:
             self._written = saved
             self.has_failed = False
 
-    def is_overridden(self) -> bool:
-        return self.override is not None and os.path.exists(self.override)
+    def is_overridden(self, since: float = 0.0) -> bool:
+        """Return whether the override exists, and was not created before the epoch time ``since``."""
+        with suppress(OSError):
+            return self.override is not None and self.override.stat().st_mtime >= since
+        return False
+
+    def has_moved(self) -> bool:
+        return self.moved is not None and os.path.exists(self.moved)
 
     def clear_override(self) -> None:
-        """Delete the override, which must not apply to a later job. Raises UserError."""
+        """Delete the user's requests, which must not apply to a later job. Raises UserError."""
         _delete(self.override)
+        _delete(self.moved)
 
     def clear(self) -> None:
         """Delete the saved membership, which is outdated once the island trains through a hub. Raises UserError."""

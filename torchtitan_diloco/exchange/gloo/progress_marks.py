@@ -37,7 +37,8 @@ def as_run_marks(replicas: list[str], run_id: str, generation: int, now: float) 
     """Convert the marks of an earlier release. They have no times or tokens, so a count of slots stands in for the tokens."""
     marks = [Mark(island, standing=progress) for island, progress in _numbers(replicas, run_id).items()]
     for island, length in _numbers(replicas, _end_of(run_id, generation)).items():
-        marks.append(Mark(island, standing=standing(generation, 1), length=length, ended=now))
+        most = standing(generation + 1, 0) - 1  # so that no history of this generation outranks the end
+        marks.append(Mark(island, standing=most, length=length, ended=now))
     return marks
 
 

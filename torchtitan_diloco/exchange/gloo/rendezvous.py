@@ -30,7 +30,14 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.start_rule import Action, Decision
 from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.exchange.heal import StateDownloader
-from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, LineageSuperseded, Waiting
+from torchtitan_diloco.exchange.transport import (
+    EndedWithoutHistory,
+    Heal,
+    Hello,
+    Joined,
+    LineageSuperseded,
+    Waiting,
+)
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.amendments import amended, differences, differing_values
@@ -134,6 +141,12 @@ class Rendezvous:
 
     def join(self, state: OuterState) -> Joined:
         """Get the run's state and become a member. Raises UserError naming the settings in which two islands differ."""
+        self._starter.begin(state)
+        joined = self._enter(state)
+        self._starter.carry_amendments(state)
+        return joined
+
+    def _enter(self, state: OuterState) -> Joined:
         self._deadline.restart()
         self._claim()
         self._deadline.restart()
@@ -369,6 +382,8 @@ class Rendezvous:
             return self._request_bootstrap(starter.decide(state, peers, is_overdue=True))
 
         peers = self._wait(lambda _: decision.why, is_decided, whom, keep_waiting, look)
+        if decision.action is Action.END and (fork := starter.lost_fork(state)):
+            raise EndedWithoutHistory(decision.why, fork)
         _raise_if_final(decision)
         return decision, peers
 

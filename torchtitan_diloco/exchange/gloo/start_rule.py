@@ -3,21 +3,34 @@
 ``decide`` is the whole rule, and ``tests/unit/exchange/gloo/test_start_rule.py`` has a table of its cases. It draws on the
 islands that are present, on the saved membership (``outer.saved_membership``), and on the marks that absent islands have
 left at the Lighthouse (``net.run_marks``). ``starter.Starter`` gathers these facts and carries the decision out.
+
+The rule gives a trained history up only if the user has created the override file, or for a history with more tokens.
 """
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from torchtitan_diloco.net.mark_queries import (
+    at_place,
+    emptied_in,
+    finished_islands,
+    has_taken_part,
+    holders_in,
+    latest_marks,
+    marks_of_run,
+    standing_end,
+)
 from torchtitan_diloco.net.run_marks import Mark
 from torchtitan_diloco.outer.bootstrap import awaited, may_bootstrap
 from torchtitan_diloco.outer.origin import AWAITED, RANDOM, Origin
-from torchtitan_diloco.outer.rollback import unpack
 from torchtitan_diloco.outer.saved_membership import SavedMembership
 
 GUIDE = "docs/guides/lighthouse.md#go-on-without-a-site"
+REPEAT_GUIDE = "docs/guides/lighthouse.md#start-a-run-or-repeat-it"
 
 
 class Action(Enum):
@@ -70,7 +83,7 @@ class Facts:
 
     Attributes:
         me, origin: The island, and the origin of its state.
-        length, has_budget: The token budget in its file, or else the steps.
+        length: The token budget in its file, or else the steps.
         others: The other islands that wait.
         is_running, is_primary: Whether any island is training, and whether those islands hold the newest model.
         saved: The saved membership, merged with those of the present islands.
@@ -79,17 +92,15 @@ class Facts:
         marks: Those of all runs of this name, oldest first. None until they have been read.
         is_replaced: Whether the marks or the present islands show that its run has been repeated under its name.
         abandoned_term: The term of the latest takeover that a user has asked for. It has given up all earlier terms.
-        existed_at_end: Whether the job was queued or running at the latest end that the marks show.
         founder: The island that starts a new run alone, if there is one.
         found, num_islands, is_overdue: See ``outer.bootstrap``.
         is_overridden: Whether the file ``override`` exists.
-        may_overtake: ``lighthouse.overtake``.
+        may_overtake: ``lighthouse.overtake``, in a run with a token budget.
     """
 
     me: Candidate
     origin: Origin = field(default_factory=lambda: Origin(RANDOM))
     length: int = 0
-    has_budget: bool = False
     others: Sequence[Candidate] = ()
     is_running: bool = False
     is_primary: bool = False
@@ -98,7 +109,6 @@ class Facts:
     marks: Sequence[Mark] | None = ()
     is_replaced: bool = False
     abandoned_term: int = 0
-    existed_at_end: bool = True
     founder: int | None = None
     found: str = "wait_all"
     num_islands: int = 1
@@ -118,10 +128,6 @@ class Facts:
         return max(self.waiting, key=lambda each: (each.standing, -each.island))
 
     @property
-    def generation(self) -> int:
-        return unpack(self.me.standing)[0]
-
-    @property
     def lacks_weights(self) -> bool:
         return self.origin.weights == AWAITED
 
@@ -133,7 +139,9 @@ def decide(facts: Facts) -> Decision:
         return Decision(Action.REFUSE, REPLACED)
     if facts.marks is None:
         return UNREAD
+    # A waiting island may not have marked yet that it has come without a model.
     marks = marks_of_run(facts.marks, facts.origin.began)
+    marks += [Mark(each.island) for each in facts.waiting if each.is_new]
     end = standing_end(marks)
     if facts.is_running:
         return Decision(Action.JOIN) if facts.is_primary else _wait_for_members(facts, end)
@@ -141,68 +149,15 @@ def decide(facts: Facts) -> Decision:
         why = f"resuming without the other islands, because of {facts.override}"
         return Decision(Action.FOUND if me.is_new else Action.TAKE_OVER, why)
 
-    if end and end.length >= facts.length and end.generation >= facts.generation:
-        finished = finished_islands(marks)
-        if _is_repetition(facts, marks):
-            decision = _begin(facts, marks=())
-            remark = f" (islands {finished} have finished the last run of this name, so this job repeats it)"
-            is_waiting = decision.action is Action.WAIT
-            return decision._replace(why=decision.why + remark) if is_waiting else decision
-        if me.is_new or me.island not in finished:  # otherwise it has gone back on purpose
-            return Decision(Action.END, _ended(facts, finished))
+    if end and end.length >= facts.length and end.standing >= me.standing:
+        if me.is_new and has_taken_part(marks, me.island):
+            # If all holders come back empty, nothing is left to lose, and the run starts again. So its chain must go on.
+            return Decision(Action.WAIT, _final_model(facts, marks, end))
+        if me.island not in finished_islands(marks):  # otherwise it has gone back on purpose
+            return Decision(Action.END, _ended(facts, marks, end))
     if facts.awaited is None:
         return _begin(facts, marks)
     return _continue(facts, marks, end)
-
-
-def _is_repetition(facts: Facts, marks: Sequence[Mark]) -> bool:
-    """Whether the user asks for a finished run again, with a job that was submitted afterwards and has no checkpoint."""
-    if not facts.me.is_new or facts.existed_at_end:
-        return False
-    # Where any island may start a run, a site that is merely late must not train it all again.
-    took_part = {mark.island for mark in marks if mark.standing}
-    return facts.found == "wait_all" or any(each.island in took_part for each in facts.waiting)
-
-
-# ---- the marks -----------------------------------------------------------------------------------------------------
-
-
-def marks_of_run(marks: Sequence[Mark], began: int) -> list[Mark]:
-    """Leave out the marks of other runs of the same name. Without an identity, an island or a mark fits any run."""
-    return [mark for mark in marks if not began or mark.began in (0, began)]
-
-
-def standing_end(marks: Sequence[Mark]) -> Mark | None:
-    """Return the mark of the run's end, unless an island has rolled the run back or trained on since."""
-    ends = [end for end in reversed(marks) if end.ended and not any(_reopens(mark, end) for mark in marks)]
-    return max(ends, key=lambda end: (end.generation, end.length), default=None)
-
-
-def _reopens(mark: Mark, end: Mark) -> bool:
-    has_gone_on = mark.standing != end.standing or mark.length > end.length
-    is_later = mark.generation > end.generation or (mark.since > end.ended and has_gone_on)
-    return bool(mark.since) and is_later
-
-
-def finished_islands(marks: Sequence[Mark]) -> list[int]:
-    """Return the islands that have reached the run's ``standing_end``."""
-    end = standing_end(marks)
-    return sorted({mark.island for mark in marks if end and mark.ended and mark.standing == end.standing})
-
-
-def latest_marks(marks: Sequence[Mark]) -> dict[int, Mark]:
-    return {mark.island: mark for mark in marks}
-
-
-def holders_in(marks: Sequence[Mark]) -> set[int]:
-    """Return the islands that have had the model, and have not come back without it."""
-    holders: set[int] = set()
-    for mark in marks:
-        if mark.standing or mark.since:
-            holders |= {mark.island, *mark.holders}
-        else:
-            holders.discard(mark.island)
-    return holders
 
 
 # ---- a run without members -----------------------------------------------------------------------------------------
@@ -217,10 +172,9 @@ def _begin(facts: Facts, marks: Sequence[Mark]) -> Decision:
     else:
         ahead = {island for island, mark in latest_marks(marks).items() if mark.standing > best.standing}
     if absent := sorted(ahead - present):
-        remedy = "start it too, even if it has finished"
-        if facts.override:
-            remedy += f"; to abandon its work, create {facts.override}"
-        return Decision(Action.WAIT, f"island {absent[0]}, which holds the run's model ({remedy})")
+        holder = f"island {absent[0]}, which holds the run's model{at_place(marks, absent[0])}"
+        remedy = f"submit that site too, even if it has finished; to start the run again instead, see {REPEAT_GUIDE}"
+        return Decision(Action.WAIT, f"{holder} ({remedy})")
     if facts.lacks_weights and not best.standing:
         return _wait_for_weights(facts)
     founder = next((each for each in facts.waiting if each.island == facts.founder), None)
@@ -235,7 +189,7 @@ def _begin(facts: Facts, marks: Sequence[Mark]) -> Decision:
         goal = f"island {facts.founder} (lighthouse.first_island), or any island that is training"
         return Decision(Action.WAIT, goal)
     goal = awaited(facts.found, facts.num_islands, facts.patience_s)
-    remedy = f"if this island has the newest model, create {facts.override} to resume without the others"
+    remedy = f"if the others are lost for good, see {GUIDE} on creating {facts.override}"
     return _wait(facts, goal, remedy)
 
 
@@ -269,14 +223,12 @@ def _continue(facts: Facts, marks: Sequence[Mark], end: Mark | None) -> Decision
         return Decision(Action.OVERTAKE if is_deposed else Action.RESTART)
 
     if facts.best == me and not me.is_new:
-        if end and (me.standing == end.standing or facts.generation > end.generation):
+        if end and me.standing >= end.standing:
             return Decision(Action.OVERTAKE, "this island reopens the finished run")
         standings = [mark.standing for mark in absent if mark.term >= facts.abandoned_term]
         lead = max(standings, default=0) - me.standing
         names = _names(facts, missing)
-        emptied = {mark.island for mark in absent if not (mark.standing or mark.since)}
-        emptied |= {each.island for each in facts.others if each.is_new}
-        if lead <= 0 and emptied >= set(missing):
+        if lead <= 0 and emptied_in(marks) >= set(missing):
             return Decision(Action.OVERTAKE, f"{names} has lost its model, so this island has the newest one")
         is_lead_known = latest_marks(marks).keys() | present >= set(missing)
         if facts.may_overtake and is_lead_known and lead <= sum(each.reach for each in facts.waiting):
@@ -304,7 +256,8 @@ def _wait_for_members(facts: Facts, end: Mark | None, rivals: Sequence[int] = ()
 
 REPLACED = (
     "job.name: this island's checkpoints belong to an earlier run of this name, and the run has been started again since; "
-    "move this island's folder away to join the new run, or give the earlier run another job.name"
+    "they may be the only copy of the earlier model, so export it or keep the folder under another name before this site "
+    "joins the new run with an empty folder"
 )
 
 
@@ -317,11 +270,23 @@ def _names(facts: Facts, islands: Sequence[int]) -> str:
     return " or ".join(facts.saved.name(island) for island in sorted(set(islands))) or "another island"
 
 
-def _ended(facts: Facts, finished: Sequence[int]) -> str:
-    remedy = "raise training.tokens or training.steps to continue it"
-    if facts.me.is_new:
-        remedy = "to repeat the run, delete its folder at every site, and submit the jobs again"
-    what = "spent the run's token budget" if facts.has_budget else "finished the run"
+def _ended(facts: Facts, marks: Sequence[Mark], end: Mark) -> str:
     return (
-        f"islands {list(finished)} have {what} and left, so the final model is in their checkpoints; {remedy}"
+        f"islands {finished_islands(marks)} have finished the run and left, so the final model is in their checkpoints"
+        f"{at_place(marks, end.island)}; raise training.tokens or training.steps to continue it. {_repeat(facts)}"
     )
+
+
+def _final_model(facts: Facts, marks: Sequence[Mark], end: Mark) -> str:
+    return (
+        f"island {end.island}, which has finished the run and holds the final model{at_place(marks, end.island)} (if that "
+        f"model is all you need, cancel this site's jobs. {_repeat(facts)})"
+    )
+
+
+def _repeat(facts: Facts) -> str:
+    """Name the command that repeats the run, which only an island with no checkpoint and the initial weights can do."""
+    if facts.override and facts.me.is_new and not facts.lacks_weights:
+        command = f"touch {shlex.quote(str(facts.override))}"
+        return f"To repeat the run from its beginning, run `{command}` at this site only, and submit it again"
+    return f"To repeat the run, see {REPEAT_GUIDE}"

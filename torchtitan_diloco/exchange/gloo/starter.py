@@ -8,21 +8,22 @@ from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo.marker import Marker
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, of_replaced_runs
+from torchtitan_diloco.exchange.gloo.overtakings import Overtakings
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
-from torchtitan_diloco.exchange.gloo.start_rule import (
-    UNREAD,
-    Action,
-    Candidate,
-    Decision,
-    Facts,
-    decide,
-    holders_in,
-    marks_of_run,
-)
+from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Candidate, Decision, Facts, decide
 from torchtitan_diloco.exchange.transport import Hello
+from torchtitan_diloco.net.mark_queries import (
+    holders_in,
+    latest_marks,
+    marks_of_run,
+    requests_at,
+    standing_end,
+)
 from torchtitan_diloco.net.run_marks import Mark
+from torchtitan_diloco.observe.requests import ask_again
 from torchtitan_diloco.outer.bootstrap import founder_of
-from torchtitan_diloco.outer.origin import UNKNOWN, Origin, Takeover
+from torchtitan_diloco.outer.lineage import Fork, fork_at_takeover
+from torchtitan_diloco.outer.origin import UNKNOWN, Takeover
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
@@ -64,7 +65,14 @@ class Starter:
         self._read_at = -math.inf
         # When the page last answered, or when the whole Lighthouse was last known to be down.
         self._answered_at = time.monotonic()
-        self._existed_at_end = True
+        self._overtakings = Overtakings(hello.folder)
+        self._why_stopped = ""
+
+    def begin(self, state: OuterState) -> None:
+        """Review the island's earlier overtakings. Only a checkpoint shows their fate, since a live history may yet lose."""
+        if state.standing == self._hello.restored_standing:
+            self._overtakings.forget_if_won(state.takeovers, self._primary.saved)
+        self._why_stopped = self._overtakings.why_stopped() if self._config.overtake else ""
 
     def is_restart(self, peers: list[Peer]) -> bool:
         """Whether the saved membership decides who starts. A member of a release before 0.6.0 would not follow it."""
@@ -93,13 +101,26 @@ class Starter:
         self._marks, self._view = marks, _view_of(peers)
         self._membership.replaces = max((mark.replaces for mark in marks), default=0)
         self._read_at = self._answered_at = time.monotonic()
-        end = next((mark.ended for mark in reversed(marks) if mark.ended), 0.0)
-        if end and not state.turn:
-            self._existed_at_end = self._hello.started <= end or self._hello.was_queued(end)
+        self._marker.require_own_place(self._marks_of(state))
+
+    def _marks_of(self, state: OuterState) -> list[Mark]:
+        return marks_of_run(self._marks or (), (state.origin or UNKNOWN).began)
+
+    def carry_amendments(self, state: OuterState) -> None:
+        """Request the amendments that the marks show and ``state`` lacks. Call once the island holds the run's state."""
+        requests = requests_at(self._marks_of(state), state.generation)
+        ask_again(self._hello.folder, requests, state.amendments)
+
+    def lost_fork(self, state: OuterState) -> Fork | None:
+        """Return where ``state`` has left the history with which the run has ended. Marks of 0.8.0 do not show that."""
+        end = standing_end(self._marks_of(state))
+        if end is None or not end.sent or end.generation != state.generation:
+            return None
+        return fork_at_takeover(state.describe(), end.takeovers)
 
     def mark_wait(self, state: OuterState) -> None:
         """Tell the islands that come later what this one holds, if the marks say otherwise."""
-        marks = marks_of_run(self._marks or (), state.origin.began if state.origin else 0)
+        marks = self._marks_of(state)
         me = self._hello.island
         marked = next((mark.standing for mark in reversed(marks) if mark.island == me), 0)
         is_wrong = marked != state.standing if state.turn else me in holders_in(marks)
@@ -116,32 +137,39 @@ class Starter:
         outdated = of_replaced_runs(peers, self._membership.replaces)
         peers = [p for p in peers if p not in outdated]
         clock = hello.clock
+        me = Candidate(hello.island, state.standing, not state.turn, self._marker.reach())
+        others = [_candidate(p) for p in peers if p.phase in WAITING and p.island != hello.island]
+        if self._why_stopped:
+            me, *others = (each._replace(reach=0) for each in (me, *others))
+        # A request to start the run again does not apply to a run that has begun since, as after a request at two sites.
+        began = max((mark.began for mark in self._marks or () if me.is_new), default=0)
         facts = Facts(
-            me=Candidate(hello.island, state.standing, not state.turn, self._marker.reach()),
+            me=me,
             origin=state.origin or UNKNOWN,
             length=(clock.budget.tokens if clock.budget else clock.steps) if clock else ENDLESS,
-            has_budget=bool(clock and clock.budget),
-            others=[_candidate(p) for p in peers if p.phase in WAITING and p.island != hello.island],
+            others=others,
             is_running=any(p.phase in RUNNING for p in peers),
             is_primary=primary.is_primary(peers),
             saved=primary.known(peers),
             awaited=primary.awaited(peers) if self.is_restart(peers) else None,
             marks=self._marks,
             is_replaced=any(p.member == hello.member for p in outdated),
-            abandoned_term=max((each.term for each in state.takeovers if not each.is_automatic), default=0),
-            existed_at_end=self._existed_at_end,
+            abandoned_term=_abandoned_term(state),
             founder=self._founder,
             found=self.found,
             num_islands=hello.num_islands,
             is_overdue=is_overdue or any(p.phase == "due" for p in peers),
             patience_s=self._config.patience_s,
             override=primary.file.override,
-            is_overridden=primary.file.is_overridden(),
-            may_overtake=self._config.overtake,
+            is_overridden=primary.file.is_overridden(since=began),
+            # Without a budget, a history can reach the last step with fewer tokens than the one that it is to pass.
+            may_overtake=bool(self._config.overtake and clock and clock.budget),
         )
         decision = decide(facts)
         if is_overdue:
             return decision
+        if decision.action is Action.WAIT and self._why_stopped:
+            decision = decision._replace(why=f"{decision.why}; {self._why_stopped}")
         # A launcher restarts the finished islands too, and they serve the final state.
         if decision.action is Action.END and hello.together:
             decision = decide(replace(facts, marks=()))
@@ -163,16 +191,26 @@ class Starter:
             self._primary.take_over(max((mark.term for mark in self._marks or ()), default=0))
         if action is Action.FOUND:
             self.name_run(state)
+            if (state.origin or UNKNOWN).replaces:
+                self._marker.mark_repetition(state)
         elif action is not Action.RESTART:
             versions = tuple(fragment.version for fragment in state.states)
             is_automatic = action is Action.OVERTAKE
             is_overtaking = is_automatic and self._config.overtake
             takeover = Takeover(state.slot, versions, self._primary.saved.term, is_automatic, is_overtaking)
             state.takeovers = (*state.takeovers, takeover)
+            if is_overtaking and self._is_behind(state):
+                self._overtakings.add(takeover.term)
         self._primary.file.clear_override()
 
+    def _is_behind(self, state: OuterState) -> bool:
+        """Whether another island's mark shows a longer history, of a term that no user has given up."""
+        marks = latest_marks(self._marks_of(state)).values()
+        rivals = [m for m in marks if m.island != self._hello.island and m.term >= _abandoned_term(state)]
+        return any(mark.standing > state.standing for mark in rivals)
+
     def name_run(self, state: OuterState) -> None:
-        """Give a new run its identity. It replaces the runs that the marks show, since the rule has found them over."""
+        """Give a new run its identity. It replaces the runs that the marks show, which are lost or to be repeated."""
         if state.origin and not state.origin.began:
             earlier = [max(mark.began, mark.generation, mark.replaces, 1) for mark in self._marks or ()]
             state.origin = state.origin.at(time.time(), max(earlier, default=0))
@@ -181,7 +219,11 @@ class Starter:
         """Restore the identity of a run whose last member has no checkpoint, because it was killed before the first."""
         if state.origin and not state.origin.began:
             named = max(self._marks or (), key=lambda mark: mark.began, default=Mark(0))
-            state.origin = Origin(state.origin.weights, named.began or int(time.time()), named.replaces)
+            state.origin = state.origin.named(named.began or int(time.time()), named.replaces)
+
+
+def _abandoned_term(state: OuterState) -> int:
+    return max((each.term for each in state.takeovers if not each.is_automatic), default=0)
 
 
 def _view_of(peers: list[Peer]) -> list[tuple[object, str]]:

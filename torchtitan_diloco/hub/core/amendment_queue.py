@@ -86,7 +86,7 @@ class AmendmentQueue:
         found = {}
         for entry in self.pending(agreed):
             try:
-                found[entry.id] = fitted(entry.changes, spec, slot, clock, agreed, holds)
+                found[entry.id] = fitted(entry.changes, spec, slot, clock, agreed, holds, entry.id)
             except ValueError as error:
                 self.drop([entry.id], str(error))
         return found
@@ -109,7 +109,7 @@ def require_values(request: Mapping[str, Any]) -> None:
 
 def fitted(
     request: Mapping[str, Any], spec: RunSpec, slot: int, clock: SlotClock, agreed: Sequence[Amendment],
-    holds: Collection[Mapping[str, str] | None],
+    holds: Collection[Mapping[str, str] | None], name: str | None = None,
 ) -> Changes:  # fmt: skip
     """Apply ``changes_of`` to the hub's run. Raises ValueError.
 
@@ -127,6 +127,6 @@ def fitted(
         )
     sources = orders.pop() if orders else [str(i) for i in range(len(request.get(WEIGHTS, ())))]
     return changes_of(
-        request, slot, clock, agreed,
+        request, slot, clock, agreed, name=name,
         configured=spec.settings.__getitem__, sources=sources, overlap=spec.overlap, steps=spec.settings["training.steps"],
     )  # fmt: skip

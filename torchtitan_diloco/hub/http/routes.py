@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
 
+import msgspec
 import torch
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -274,7 +275,10 @@ class Service:
         run = self.hub.run
         if run.spec is None or run.state is None:
             return JSONResponse({})
-        return JSONResponse({"terms": run.spec.to_json(), "state": run.state.describe()})
+        requests = msgspec.to_builtins(run.requests.pending(run.amendments))
+        return JSONResponse(
+            {"terms": run.spec.to_json(), "state": run.state.describe(), "requests": requests}
+        )
 
     async def _join(self, request: Request) -> Response:
         member = member_of(request)

@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+from msgspec.structs import replace
+
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import complete_length
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
@@ -121,6 +123,8 @@ class RunFolder:
             for i, log in self._logs.items():
                 # The hub's copy may have the history of a log that the island has lost.
                 report = log.report(now)
+                if report.summary.jobs_left and log.path.with_name("stop").exists():  # its chain is drained
+                    report = replace(report, summary=replace(report.summary, jobs_left=0))
                 stored[i] = stored[i].followed_by(now, report) if i in stored else Received(now, report)
             islands = {i: received.aged(now) for i, received in stored.items()}
         except OSError as error:

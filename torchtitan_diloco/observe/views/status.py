@@ -216,7 +216,7 @@ def token_table(status: Row) -> Table:
         "Tokens",
         [COLUMNS[0], *tokens.COLUMNS, Column("causes", "causes")],
         rows,
-        "These counts cover the whole run.",
+        "These counts cover the whole run. Without a hub, a purge of a site's folder restarts them and its node-hours.",
     )
 
 

@@ -6,6 +6,7 @@ from tempfile import TemporaryDirectory
 
 from torchtitan_diloco.config import edition
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.sites.load import folders
 from torchtitan_diloco.sites.site_folder import AT_EACH_SITE, CHAIN, PROGRAM
 from torchtitan_diloco.starting.cluster import contents, islands, optimizer, prediction, sizing
 from torchtitan_diloco.starting.cluster.planner import Planner
@@ -56,7 +57,6 @@ def build(recipe: Draft, inputs: Inputs) -> Draft:
 
 def _add_next_commands(draft: Draft, inputs: Inputs, downloads: list[str]) -> None:
     file = shlex.quote(str(draft.output))
-    name = shlex.quote(draft.output.name)
     options = [f"--wan {shlex.quote(link)}" for link in inputs.wan]
     options += [f"--step-s {seconds:g}" for seconds in inputs.step_s]
     if draft.get("transport.kind") == "hub":
@@ -65,10 +65,26 @@ def _add_next_commands(draft: Draft, inputs: Inputs, downloads: list[str]) -> No
         submit = ["bash commands.txt"]
     else:
         start = ["# On the Lighthouse's host:", f"{PROGRAM} lighthouse {file} --restart"]
-        place = "in a folder with a copy of the file"
+        place = "in a folder with copies of the files that are named below"
         submit = [
-            f"{PROGRAM} slurm submit {name} --island {island} --chain {CHAIN}    # only at that island's site"
-            for island in range(len(inputs.sites))
+            line for island in range(len(inputs.sites)) for line in _site_commands(draft, inputs, island)
         ]
+        submit += ["# On the Lighthouse's host, to see the sites:", f"{PROGRAM} status {file}"]
     plan = f"{PROGRAM} plan {file} {' '.join(options)}"
     draft.command = "\n".join([plan, *start, f"{AT_EACH_SITE}{place}:", *downloads, *submit])
+
+
+def _site_commands(draft: Draft, inputs: Inputs, island: int) -> list[str]:
+    """Name the files that one site needs, and its command. `slurm submit` reads the profiles of all sites."""
+    name = shlex.quote(draft.output.name)
+    _, *own_folders = folders(draft.output)
+    profiles = [folder / f"{site}.toml" for site in dict.fromkeys(inputs.sites) for folder in own_folders]
+    home = draft.output.parent
+    shown = [
+        path.relative_to(home) if path.is_relative_to(home) else path for path in profiles if path.exists()
+    ]
+    files = ", ".join([draft.output.name, *map(str, shown)])
+    return [
+        f"# Only at {inputs.sites[island]}, which is island {island}, with {files}:",
+        f"{PROGRAM} slurm submit {name} --island {island} --chain {CHAIN}",
+    ]

@@ -25,6 +25,7 @@ def test_the_recipe_needs_no_advice():
         ("--lighthouse.first_island none --semi_sync.found any", "set lighthouse.first_island instead"),
         ("--lighthouse.first_island 4", "is not one of this file's islands"),
         ("--semi_sync.found any", "semi_sync.found: has no effect"),
+        ("--lighthouse.overtake --training.tokens none", "has no effect without a token budget"),
         ("--island.unmerged_timeout_s 0", "set it to 1800"),
         ("--transport.kind hub", "lighthouse.first_island: has an effect only"),
     ],

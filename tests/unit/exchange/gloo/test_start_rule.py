@@ -45,6 +45,8 @@ def me(**values):
     return {"me": LAST.me._replace(**values)}
 
 
+FINAL = ended(1, holders=(0,), place="beta:/run")
+
 CASES = {
     # A new run.
     "the first island starts it": (NEW, {}, Action.FOUND),
@@ -108,8 +110,10 @@ CASES = {
     # The end.
     "a queued site learns of it": (BEHIND, {"marks": [ended(1)]}, Action.END),
     "so does the last member of a fork": (LAST, {"marks": [ended(1)]}, Action.END),
-    "so does a purged first island": (NEW, {"marks": [ended(1)]}, Action.END),
+    "so does an island that never took part": (NEW, {"marks": [ended(1)]}, Action.END),
     "it holds with a lowered budget": (BEHIND, {"marks": [ended(1, tokens=600)]}, Action.END),
+    "a history with more tokens goes on": (LAST, {"marks": [ended(1, tokens=399)]}, Action.RESTART),
+    "so does the next best one if the final model is purged": (BEHIND, {"marks": [ended(1), emptied(1)]}, Action.OVERTAKE),
     "the end of another run does not count": (BEHIND, {"marks": [ended(1, began=EARLIER_RUN)]}, "island 1"),
     "a run without an identity believes any end": (BEHIND, {"marks": [ended(1)], "origin": Origin("")}, Action.END),
     "later progress supersedes it": (BEHIND, {"marks": [ended(1), trained(1, 300, since=950.0)]}, "island 1"),
@@ -120,16 +124,16 @@ CASES = {
     "that needs the final model": (BEHIND, {"marks": [ended(1)], "length": 2000}, "submit that site again"),
     "a rollback reopens it": (BEHIND, {"marks": [ended(1)], **me(standing=ROLLED_BACK)}, Action.OVERTAKE),
     # The same name again.
-    "a later job repeats a finished run": (NEW, {"marks": [ended(1)], "existed_at_end": False}, Action.FOUND),
-    "another site waits for that job": (
-        NEW, {"marks": [ended(1)], "existed_at_end": False, "founder": 1}, "so this job repeats it",
+    "one empty folder does not repeat a finished run": (NEW, {"marks": [FINAL]}, "holds the final model at beta:/run"),
+    "the wait names the command that does": (NEW, {"marks": [FINAL, emptied(0)]}, "`touch resume-alone`"),
+    "that command repeats it": (NEW, {"marks": [FINAL], "is_overridden": True}, Action.FOUND),
+    "so does the return of every holder without a model": (NEW, {"marks": [FINAL, emptied(1)]}, Action.FOUND),
+    "a holder that waits without one has returned": (NEW, {"marks": [FINAL], "others": [Candidate(1)]}, Action.FOUND),
+    "an unfinished holder counts too": (NEW, {"marks": [trained(2, 900), FINAL, emptied(1)]}, "island 2, which holds"),
+    "a late site that could start alone does not repeat it": (
+        NEW, {"marks": [ended(1)], "founder": None, "found": "any"}, Action.END,
     ),
-    "a late site that could start alone does not": (
-        NEW, {"marks": [ended(1)], "existed_at_end": False, "founder": None, "found": "any"}, Action.END,
-    ),
-    "a higher budget may mean to continue": (
-        NEW, {"marks": [ended(1)], "existed_at_end": False, "length": 2000}, "island 1, which holds",
-    ),
+    "a higher budget needs the final model": (NEW, {"marks": [FINAL], "length": 2000}, "which holds the run's model"),
     "a checkpoint of the earlier run is refused": (LAST, {"is_replaced": True}, Action.REFUSE),
 }  # fmt: skip
 
@@ -142,3 +146,9 @@ def test_the_rule(facts, changes, expected):
         assert decision.action is Action.WAIT and expected in decision.why
     else:
         assert decision.action is expected
+
+
+@pytest.mark.parametrize("facts, changes, _", CASES.values(), ids=CASES)
+def test_no_message_advises_giving_up_a_model(facts, changes, _):
+    why = decide(replace(facts, **changes)).why
+    assert not any(advice in why for advice in ("abandon", "delete", "folder away"))

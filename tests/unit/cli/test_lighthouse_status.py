@@ -1,0 +1,100 @@
+"""On the Lighthouse's host, `status` shows the sites from their marks, and the other commands say where to go."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from harness.ports import free_port
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
+from torchtitan_diloco.net.run_marks import Mark, name_digest, spell
+from torchtitan_diloco.observe.events import Trace
+
+RUN = """
+job = {{ edition = 2 }}
+training = {{ tokens = 9000 }}
+semi_sync = {{ method = "diloco" }}
+lighthouse = {{ address = "http://127.0.0.1:{port}" }}
+islands = [{{ id = 0, site = "lumi" }}, {{ id = 1, site = "leonardo" }}, {{ id = 2, site = "lumi" }}]
+"""
+SCALE = "optimizer.lr_scale"
+BEHIND = Mark(
+    0, 5, standing=80, since=1.0, place="a:/x", amendments={"2": {SCALE: 0.1}}, tokens=40, has_left=True
+)
+AHEAD = Mark(1, 5, standing=140, since=2.0, place="b:/y", amendments={"1": {SCALE: 0.5}}, tokens=70, sent=60)
+
+
+@pytest.fixture
+def command(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").write_text(RUN.format(port=free_port()))
+
+    def command(words, *marks, code=0):
+        if marks:
+            MarkKeeper(Path("outputs/run")).keep([spell(name_digest("run"), marks)])
+        assert dispatch(words.split()) == code
+        return " ".join("".join(capsys.readouterr()).split())
+
+    return command
+
+
+def test_each_site_the_newest_model_and_the_latest_request_are_shown(command):
+    said = command("status run.toml", BEHIND, AHEAD)
+    for part in (
+        "0 lumi stopped - 40 a:/x",
+        "1 leonardo training 1970-01-01 00:01 70 b:/y",
+        "2 lumi no mark yet",
+        "The newest model is at island 1.",
+        "The token budget is 9,000.",
+        f"Amendment: {SCALE} = 0.5 Amendment: {SCALE} = 0.1 In effect, whatever the files say: {SCALE} = 0.1",
+    ):
+        assert part in said
+
+
+def test_the_final_model_is_named_until_its_site_comes_back_empty(command):
+    end = Mark(1, 5, standing=200, ended=3.0, amendments={"1": {"training.tokens": 100}})
+    said = command("status run.toml", BEHIND, end)
+    assert "The final model is at island 1. The token budget is 100." in said
+    status = json.loads(command("status run.toml --json", BEHIND, end, Mark(1)))
+    assert (status["is_finished"], status["holders"]) == (False, [0])
+    assert status["islands"][1]["state"] == "without a model"
+
+
+def test_a_mark_of_release_080_is_shown_too(command):
+    Path("outputs/run").mkdir(parents=True)
+    # Island 1, with a standing of 140.
+    stored = f"mark_{name_digest('run')}_W1sxLDUsMCwxNDAsMCxbMF0sOTAwMCwyLjAsMC4wXV0=\n"
+    Path("outputs/run/lighthouse.marks").write_text(stored)
+    assert "The newest model is at island 1." in command("status run.toml")
+
+
+def test_check_reports_only_a_failed_thread(command):
+    assert command("status run.toml --check", AHEAD) == ""
+    Path("outputs/run/lighthouse.alert").write_text("OSError")
+    assert "the Lighthouse: OSError" in command("status run.toml --check", code=1)
+
+
+@pytest.mark.parametrize(
+    "words, remedy",
+    [
+        ("status run.toml --watch", "use them at a site"),
+        ("amend run.toml --lr-scale 0.5", "run amend at any one site"),
+        ("data audit outputs/run", "the ledgers are only at the sites"),
+    ],
+)
+def test_a_command_that_needs_a_site_says_so(command, words, remedy):
+    assert remedy in command(words, AHEAD, code=2)
+
+
+def test_without_marks_or_a_lighthouse_both_places_are_named(command):
+    assert "no Lighthouse answers at lighthouse.address" in command("status run.toml", code=2)
+
+
+def test_a_drained_site_has_no_jobs_left(command):
+    trace = Trace(Path("outputs/run/island-0"), 0, "job")
+    trace.event("start", method="diloco", jobs_left=6)
+    trace.close()
+    for expected in (6, 0):
+        assert json.loads(command("status run.toml --json"))["islands"][0]["jobs_left"] == expected
+        Path("outputs/run/island-0/stop").write_text("drained by its user\n")

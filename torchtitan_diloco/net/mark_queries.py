@@ -1,0 +1,85 @@
+"""What a run's marks say about its model, its end and its amendments. The start rule and `status` both ask.
+
+Marks are given oldest first, as ``run_marks.parse`` returns them.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+from torchtitan_diloco.net.run_marks import Mark
+
+
+def marks_of_run(marks: Sequence[Mark], began: int) -> list[Mark]:
+    """Leave out the marks of other runs of the same name. Without an identity, an island or a mark fits any run."""
+    return [mark for mark in marks if not began or mark.began in (0, began)]
+
+
+def latest_marks(marks: Sequence[Mark]) -> dict[int, Mark]:
+    return {mark.island: mark for mark in marks}
+
+
+def emptied_in(marks: Sequence[Mark]) -> set[int]:
+    """Return the islands that have come back without a model."""
+    return {island for island, mark in latest_marks(marks).items() if mark.is_empty}
+
+
+def holders_in(marks: Sequence[Mark]) -> set[int]:
+    """Return the islands that have had the model, and have not come back without it."""
+    holders: set[int] = set()
+    for mark in marks:
+        if mark.is_empty:
+            holders.discard(mark.island)
+        else:
+            holders |= {mark.island, *mark.holders}
+    return holders
+
+
+def has_taken_part(marks: Sequence[Mark], island: int) -> bool:
+    """Return whether the island has ever had the run's model."""
+    return island in holders_in([mark for mark in marks if not mark.is_empty])
+
+
+def standing_end(marks: Sequence[Mark]) -> Mark | None:
+    """Return the mark of the run's end, unless the final model is lost, or an island has rolled back or trained on since."""
+    held = _still_held(marks)
+    ends = [end for end in reversed(held) if end.ended and not any(_reopens(mark, end) for mark in held)]
+    return max(ends, key=lambda end: (end.generation, end.length, end.standing), default=None)
+
+
+def _still_held(marks: Sequence[Mark]) -> list[Mark]:
+    """Leave out what an island has marked before it came back without a model."""
+    emptied_at = {mark.island: index for index, mark in enumerate(marks) if mark.is_empty}
+    return [mark for index, mark in enumerate(marks) if index > emptied_at.get(mark.island, -1)]
+
+
+def _reopens(mark: Mark, end: Mark) -> bool:
+    has_gone_on = mark.standing != end.standing or mark.length > end.length
+    is_later = mark.generation > end.generation or (mark.since > end.ended and has_gone_on)
+    return bool(mark.since) and is_later
+
+
+def finished_islands(marks: Sequence[Mark]) -> list[int]:
+    """Return the islands that hold the model of the run's ``standing_end``."""
+    end = standing_end(marks)
+    ends = [mark for mark in _still_held(marks) if mark.ended]
+    return sorted({mark.island for mark in ends if end and mark.standing == end.standing})
+
+
+def requests_at(marks: Sequence[Mark], generation: int) -> dict[str, dict[str, Any]]:
+    """Return the amendments that any history since a generation has adopted, by id and in the order of their requests.
+
+    Those of earlier generations do not count, because a rollback undoes amendments on purpose.
+    """
+    found = {
+        name: request
+        for mark in marks
+        if mark.generation >= generation
+        for name, request in mark.amendments.items()
+    }
+    return dict(sorted(found.items()))
+
+
+def at_place(marks: Sequence[Mark], island: int) -> str:
+    """Return " at PLACE" for a message, or "" if the marks do not show the island's folder."""
+    place = latest_marks(marks).get(island, Mark(island)).place
+    return f" at {place}" if place else ""
