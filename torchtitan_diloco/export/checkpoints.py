@@ -15,6 +15,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan_diloco.checkpoint import commit_marker
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.dcp_metadata import accept_newer_metadata
+from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
 from torchtitan_diloco.checkpoint.milestones import (
     FOLDER,
     Milestone,
@@ -24,6 +25,7 @@ from torchtitan_diloco.checkpoint.milestones import (
 )
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
+from torchtitan_diloco.checkpoint.rollbacks import newest_state
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -188,7 +190,7 @@ def _select(run: Path, config: RunConfig, island: int | None, step: int | None, 
 def stored_states(
     run: Path, config: RunConfig, island: int | None, hub: bool
 ) -> tuple[list[Checkpoint], list[Checkpoint]]:
-    """Return the checkpoints and the milestones that no rollback has discarded. Raises UserError if there are none.
+    """Return the checkpoints and milestones that no rollback or fork has discarded. Raises UserError if there are none.
 
     With ``hub``, the milestones are only the hub's. If ``run`` is a milestone, all states beside it are returned.
     """
@@ -211,8 +213,11 @@ def stored_states(
         require_expanded(own, ["checkpoint.folder"])
         place = folder / own.checkpoint.folder
         place = place if place.is_dir() else _saved_in(folder) or place
-        found += _complete_checkpoints(place, number)
-        kept += [_of_milestone(number, one) for one in milestones(place / FOLDER)]
+        known = KnownHistory.of(folder, newest_state(place))
+        own_checkpoints = _complete_checkpoints(place, number)
+        # The newest one stays even if it has lost, since it may be the only model that is left.
+        found += own_checkpoints[:1] + _unless_lost(own_checkpoints[1:], known)
+        kept += _unless_lost([_of_milestone(number, one) for one in milestones(place / FOLDER)], known)
     # An island that has yet to follow a rollback still has the discarded history in place.
     states = [one.outer["outer"] for one in (*found, *kept) if one.anchors]
     rollbacks = [*requested_rollbacks(run), *(each for state in states for each in rollbacks_of(state))]
@@ -221,6 +226,10 @@ def stored_states(
     if not found and not kept:
         raise UserError(f"RUN: {_whose(run, island, hub)} has no complete checkpoint")
     return found, at_hub if hub else kept
+
+
+def _unless_lost(states: list[Checkpoint], known: KnownHistory) -> list[Checkpoint]:
+    return [one for one in states if not (one.anchors and known.has_lost(one.outer["outer"]))]
 
 
 def _whose(run: Path, island: int | None, hub: bool) -> str:
