@@ -359,7 +359,7 @@ the profile's setup, or give a default as \${NAME:-default}"
 [ -n "$config" ] || wait_for_files "cannot write the run's file to $folder/logs (if it was deleted, submit again)"
 [ "$PWD" != /tmp ] || [ -d "${SLURM_SUBMIT_DIR:-/}" ] || wait_for_files "there is no $SLURM_SUBMIT_DIR" # Slurm goes to /tmp then
 
-# An island without a checkpoint repeats a finished run only if its job was submitted after the end. A container lacks squeue.
+# The island counts its node-hours from the job's start. A container lacks squeue.
 SLURM_TIME_FORMAT=%s squeue -h -j "$SLURM_JOB_ID" -o '%V %S' 2>/dev/null | tail -n 1 | read -r TORCHTITAN_DILOCO_QUEUED
 export TORCHTITAN_DILOCO_QUEUED DILOCO_JOB_NODES=${SLURM_JOB_NUM_NODES:-0}
 trap record_job EXIT

@@ -2,7 +2,7 @@
 
 import json
 import os
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 from torchtitan.components.checkpointer import LR_SCHEDULER
@@ -16,7 +16,6 @@ from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.island.lifecycle.walltime import was_queued
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import TOGETHER, Trace
@@ -90,7 +89,6 @@ def build_setup(
         request_checkpoint=getattr(trainer.checkpointer, "request_save", lambda: None),
         lost_checkpoints=lambda: getattr(trainer.checkpointer, "lost", ""),
         weights_at=config.weights_at,
-        was_queued=cache(partial(was_queued, folder=folder)),
         step_tokens=trainer.tokens_per_step,
         rollback_rewarm_steps=DEFAULT_STEPS if config.island.rewarm_steps is None else rewarm_steps,
         replica=Replica(

@@ -1,14 +1,11 @@
 """Track the end of the island's job and decide when to drain."""
 
-import json
 import logging
-import math
 import os
 import subprocess
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -183,24 +180,6 @@ class Walltime:
 def slurm_end(job: str) -> float | None:
     """Return the job's end time from Slurm in epoch seconds, or None if unknown. Takes up to ``SLURM_S``."""
     return epoch_seconds(_squeue(job, "%e"))
-
-
-def was_queued(when: float, folder: Path, environment: Mapping[str, str] = os.environ) -> bool:
-    """Return whether this Slurm job was pending at a time, in epoch seconds. A job that Slurm cannot date may have been.
-
-    A requeue resets the time of submission, so a requeued job is as old as the first event in the island's ``folder``.
-    """
-    if not (job := environment.get("SLURM_JOB_ID", "")):
-        return False
-    submitted_at, _, started_at = (environment.get(QUEUED) or _squeue(job, "%V %S")).partition(" ")
-    submitted = epoch_seconds(submitted_at) or 0.0
-    if environment.get("SLURM_RESTART_COUNT", "0") != "0":
-        with (
-            suppress(OSError, ValueError, KeyError, TypeError),
-            open(folder / "events.jsonl", "rb") as events,
-        ):
-            submitted = min(submitted, json.loads(events.readline())["t"])
-    return submitted <= when < (epoch_seconds(started_at) or math.inf)
 
 
 def _squeue(job: str, fields: str) -> str:

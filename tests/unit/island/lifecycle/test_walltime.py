@@ -11,7 +11,7 @@ from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import WalltimeConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.island.lifecycle.walltime import QUEUED, Walltime, was_queued
+from torchtitan_diloco.island.lifecycle.walltime import Walltime
 
 START = 1_800_000_000.0
 
@@ -197,31 +197,3 @@ def test_the_steps_left_follow_from_the_last_job_that_has_trained(tmp_path):
     assert steps_left(**end) == 500
     assert steps_left(SLURM_JOB_ID="7") == 0  # its end is still unknown
     assert steps_left() > 1e6
-
-
-@pytest.mark.parametrize(
-    "times, environment, expected",
-    [
-        ((10, 30), {}, True),
-        ((25, 30), {}, False),
-        ((10, 15), {}, False),
-        ((25, 30), {"SLURM_RESTART_COUNT": "1"}, True),
-        ((), {QUEUED: f"{START + 25:.0f} {START + 30:.0f}"}, False),
-        ((), {}, True),
-        ((), {"SLURM_JOB_ID": ""}, False),
-    ],
-    ids=[
-        "queued",
-        "later",
-        "in an allocation",
-        "requeued",
-        "in a container",
-        "without squeue",
-        "without Slurm",
-    ],
-)
-def test_a_job_knows_whether_it_was_queued_at_a_time(tmp_path, monkeypatch, times, environment, expected):
-    answer = " ".join(f"{START + each:.0f}" for each in times)
-    monkeypatch.setattr(f"{was_queued.__module__}._squeue", lambda job, fields: answer)
-    (tmp_path / "events.jsonl").write_text(json.dumps({"t": START + 12}))
-    assert was_queued(START + 20, tmp_path, {"SLURM_JOB_ID": "7"} | environment) is expected
