@@ -322,12 +322,13 @@ def show(island: int, folder: Path, jobs: Sequence[client.Queued]) -> None:
 
 
 def show_sites(name: str | None) -> None:
-    """All sites, or the profile of one."""
+    """All sites, or the profile of one. They include those in ./sites, which a run's file in this folder would use."""
+    near = Path("run.toml")
     if name is None:
-        for known in site_names():
-            print(f"{known:<12} {load_site(known).site.title}")
+        for known in site_names(near):
+            print(f"{known:<12} {load_site(known, near).site.title}")
         return
-    profile: Profile = load_site(name)
+    profile: Profile = load_site(name, near)
     values = {key: dump.shown(getattr(profile.site, key)) for key in profile.origins}
     for key, value in values.items():
         print(f"{key:<{max(map(len, values))}} = {value:<24}  {profile.origins[key]}")
