@@ -106,7 +106,7 @@ nav:
       - Outer step formulas and codecs: reference/outer-step.md
       - Data formats and sample order: reference/data.md
       - Weights and chat templates: reference/models.md
-      - Your own code: reference/own-code.md
+      - What an island changes in your code: reference/own-code.md
       - Held-out samples and sweep results: reference/evaluation.md
       - Python API: reference/python.md
       - Entry point and Lighthouse ports: reference/lighthouse.md

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint.model_record import (
-    BOS,
     LONGEST_SEQUENCE,
     ModelRecord,
     recorded_settings,
@@ -51,6 +50,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     require_stored_settings(resolved.config, resolved.from_edition)
     cpu.install()
     from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+    from torchtitan_diloco.checkpoint.model_record import BOS
     from torchtitan_diloco.config.validation.consistency import (
         agreement,
         corpus_agreement,

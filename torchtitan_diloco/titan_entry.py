@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import tyro
-from torchtitan.config.override import derive
 
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import Resolved, load_config
@@ -28,6 +27,7 @@ from torchtitan_diloco.config.validation.consistency import comparable, must_agr
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.island.lifecycle.drain import listen
+from torchtitan_diloco.titan.api import derive
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.generate_catalog import base_config
 from torchtitan_diloco.titan.held_out_loader import keep_held_out_samples

@@ -10,8 +10,9 @@ import torch.distributed.checkpoint as dcp
 
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
 from torchtitan_diloco.checkpoint.model_record import trained_with_bos
+from torchtitan_diloco.config.own_tokenizer import lacks_tokenizer_files, own_tokenizer
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import lacks_tokenizer_files, own_tokenizer, tokenizer_folder
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
 from torchtitan_diloco.data.reading.run_sources import CORPORA, recorded_placement
 from torchtitan_diloco.data.reading.samples import reopen

@@ -6,8 +6,8 @@ import torch
 
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint.model_record import trained_with_bos
+from torchtitan_diloco.config.own_tokenizer import own_tokenizer
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import own_tokenizer
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading

@@ -6,7 +6,6 @@ from typing import Any
 import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
-from torchtitan.models.common.rope import ComplexRoPE, CosSinRoPE
 
 from torchtitan_diloco.checkpoint.commit_marker import broken
 from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
@@ -17,6 +16,7 @@ from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint
 from torchtitan_diloco.semi_sync.partition import partition
+from torchtitan_diloco.titan.api import ComplexRoPE, CosSinRoPE
 from torchtitan_diloco.titan.build import build_model
 from torchtitan_diloco.titan.param_groups import group_numbers
 from torchtitan_diloco.titan.tensors import canonical_layout

@@ -6,10 +6,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from torchtitan_diloco.checkpoint.model_record import LONGEST_SEQUENCE, ModelRecord, describe_changes
+from torchtitan_diloco.config.own_tokenizer import own_tokenizer
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS, Shape
 from torchtitan_diloco.config.schema.titan_names import is_user_base
-from torchtitan_diloco.config.tokenizer import own_tokenizer, tokenizer_folder
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint

@@ -20,10 +20,10 @@ from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_check
 from torchtitan_diloco.checkpoint.rollbacks import newest_request, read_snapshot
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.folders import island_folder, run_folder
+from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.validation.consistency import (
     MANIFEST,
     agreed_settings,

@@ -16,11 +16,11 @@ from torchtitan_diloco import findings
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.milestone_command import LOG, SETTING, failure_in, following
 from torchtitan_diloco.config.load import Resolved, to_toml
+from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.config.validation.warnings import notes

@@ -8,10 +8,11 @@ from tempfile import mkstemp
 
 from torchtitan_diloco.assets import PREFIX
 from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.own_tokenizer import lacks_tokenizer_files
 from torchtitan_diloco.config.schema.catalog import own_component
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
-from torchtitan_diloco.config.tokenizer import lacks_tokenizer_files, tokenizer_folder
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.errors import os_reason
 from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.preflight.rows import Probe, Row

@@ -5,7 +5,9 @@ import math
 from typing import TYPE_CHECKING
 
 import torch
+from torchtitan.config.override import derive
 from torchtitan.distributed import utils as dist_utils
+from torchtitan.models.common.rope import ComplexRoPE, CosSinRoPE
 
 from torchtitan_diloco.titan.tensors import model_parameters
 from torchtitan_diloco.titan.version import V04, require_supported_pair
@@ -55,6 +57,8 @@ __all__ = [
     "BaseDataLoader",
     "BaseValidator",
     "CheckpointManager",
+    "ComplexRoPE",
+    "CosSinRoPE",
     "DataloaderExhaustedError",
     "LRSchedulersContainer",
     "LoggerContainer",
@@ -67,6 +71,7 @@ __all__ = [
     "Validator",
     "backward_passes",
     "collect_skipped_garbage",
+    "derive",
     "gradient_norm",
     "init_logger",
     "local_batch_size",

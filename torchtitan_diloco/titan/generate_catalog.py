@@ -28,6 +28,7 @@ from torchtitan_diloco.config.schema.titan_names import (
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.model_registry import comm_backend, families, flavors, spec_builder
 from torchtitan_diloco.titan.own_classes import class_of, is_own, overridden
+from torchtitan_diloco.titan.own_values import hyperparameter_values, validator_values
 from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
 _SECTIONS = {"profiling": "profiler", "validation": "validator"}
@@ -41,8 +42,6 @@ _OWN = {
     "optimizer.param_groups",  # TorchTitan's field of that name holds complete optimizers
     "loss.num_chunks",  # if absent, the base's count is reduced to a divisor of the sequence length
 }
-HYPERPARAMETERS = ("lr", "beta1", "beta2", "eps", "weight_decay")
-"""The keys of [optimizer] that are arguments of the optimizer."""
 
 
 def _v04() -> Any:
@@ -187,22 +186,6 @@ def optimizer_values(group: Any) -> dict[str, Any]:
     is_adam = group.optimizer_name in ("Adam", "AdamW")
     options = (torch_defaults if is_adam else {}) | group.optimizer_kwargs
     return hyperparameter_values(group.optimizer_name, options)
-
-
-def hyperparameter_values(name: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the [optimizer] values among an optimizer's arguments. A user's optimizer need not have Adam's."""
-    values = options | dict(zip(("beta1", "beta2"), options.get("betas") or (), strict=False))
-    numbers = {key: values[key] for key in HYPERPARAMETERS if isinstance(values.get(key), int | float)}
-    return {f"optimizer.{key}": value for key, value in {"name": name, **numbers}.items()}
-
-
-def validator_values(validator: Any) -> dict[str, Any]:
-    """Return the value that keeps an edition from sampling the data of a validator that reads its own."""
-    if not (validator and is_own(validator)):
-        return {}
-    from torchtitan_diloco.titan.validation import reads_own_data
-
-    return {"validation.sequences": 0} if reads_own_data(validator) else {}
 
 
 def _ac_mode(section: Any) -> str:

@@ -8,14 +8,14 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.checkpoint.model_record import resumed_record
+from torchtitan_diloco.config.own_tokenizer import own_tokenizer
 from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import own_tokenizer
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.titan.generate_catalog import HYPERPARAMETERS
 from torchtitan_diloco.titan.lr_schedule import require_lambda_schedule
 from torchtitan_diloco.titan.own_base import override_parts
 from torchtitan_diloco.titan.own_classes import class_of, overridden
+from torchtitan_diloco.titan.own_values import HYPERPARAMETERS
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers
 from torchtitan_diloco.titan.sections import require_places
 from torchtitan_diloco.titan.upstream_loader import is_splittable

@@ -20,7 +20,6 @@ from torchtitan_diloco.titan.api import DATA_PARALLEL, BaseValidator, Validator
 from torchtitan_diloco.titan.even_batches import Batch, even_batches, pad_rows, stack_rows
 from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
 from torchtitan_diloco.titan.loss import next_token_loss
-from torchtitan_diloco.titan.own_classes import class_of, replaces
 from torchtitan_diloco.titan.partition import Reader, is_text_loader, partition
 from torchtitan_diloco.titan.version import V04
 
@@ -29,13 +28,6 @@ CHECKSUMS = 1 << 32
 
 class _Interrupted(Exception):
     """Raised on all ranks to interrupt validation before the next batch."""
-
-
-def reads_own_data(config: Any) -> bool:
-    """Return whether the user's validator does not use TorchTitan's pass, whose batches an island could supply."""
-    kind = class_of(config)
-    stock = next(each for each in Validator.__mro__ if each.__module__.startswith("torchtitan."))
-    return not issubclass(kind, stock) or replaces(kind, "validate")
 
 
 class _FollowsRun(BaseValidator):

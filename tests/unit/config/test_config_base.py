@@ -36,7 +36,7 @@ def test_the_names_that_validate_knows_are_those_that_torchtitan_and_torch_take(
     from torch.distributed.pipelining.schedules import get_schedule_class
     from torchtitan.hf_datasets.text_datasets import DATASETS
 
-    assert set(titan_names.DATASETS) == set(DATASETS)
+    assert set(titan_names.DATASETS) == set(DATASETS) - {"sums"}  # which the example project registers
     assert DATASETS["c4_test"].path == titan_names.TEST_SET
     with pytest.raises(ValueError, match=re.escape(str(list(titan_names.PIPELINE_SCHEDULES)))):
         get_schedule_class("none of them")

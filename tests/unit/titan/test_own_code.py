@@ -333,7 +333,7 @@ class Clashing(Trainer):
         (
             team.add_optimizer,
             "optimizer.eps = 0.1",
-            "optimizer.eps: LionOptimizers of job.base has no such setting",
+            "optimizer.eps: Lion of job.base has no such setting",
         ),
         (team.add_optimizer, 'optimizer.name = "Muon"', "optimizer.name: LionOptimizers"),
         (team.add_optimizer, 'optimizer.param_groups = [{pattern = "norm"}]', "optimizer.param_groups: Lion"),

@@ -90,7 +90,8 @@ class IslandConfig:
     """Port for peers; 0 = a free one."""
     amend: bool = False
     """With a hub, resume a stopped run with this island's changed settings; otherwise a mismatch is rejected. It can change
-    `[semi_sync]` apart from the fragments, the run's length and `data.assignment`, but never the model or the data."""
+    `[semi_sync]` apart from the fragments, the run's length, `data.assignment` and `data.loader_ranks`, but never the
+    model or the corpus."""
     own_sync_every: int | None = None
     """This island's own sync interval (H): the inner steps that it takes while the run advances by `semi_sync.sync_every`
     steps; absent = `semi_sync.sync_every`."""

@@ -6,10 +6,10 @@ from dataclasses import asdict
 from typing import Any
 
 from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import get, is_array_of_tables, keys, options
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
-from torchtitan_diloco.config.tokenizer import run_tokenizer_digest
 
 _PARAMETERS = "islands exchange the parameters of one model"
 _OF_THE_RUN = "it applies to the whole run"

@@ -4,9 +4,10 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+from torchtitan_diloco.config.own_tokenizer import own_tokenizer
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.config.tokenizer import own_tokenizer, tokenizer_folder
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.errors import Finding, UserError
 
 

@@ -4,9 +4,10 @@ import glob
 from collections.abc import Iterator
 
 from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.config.own_tokenizer import lacks_tokenizer_files
 from torchtitan_diloco.config.parsing.expansion import Unexpanded, island_paths, unexpanded
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.tokenizer import lacks_tokenizer_files, tokenizer_folder
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.errors import Finding, UserError
 
 _BRING = "copy it here, or correct the path"

@@ -18,6 +18,7 @@ from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.own_classes import beneath, class_of, is_own, overridden
+from torchtitan_diloco.titan.own_values import reads_own_data
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers, container_options
 from torchtitan_diloco.titan.sections import (
     adam_arguments,
@@ -39,7 +40,6 @@ from torchtitan_diloco.titan.v04.model import configs_in
 from torchtitan_diloco.titan.v04.trainer import TrainingConfig
 from torchtitan_diloco.titan.v04.transforms import apply_settings
 from torchtitan_diloco.titan.v04.validator import Validator
-from torchtitan_diloco.titan.validation import reads_own_data
 from torchtitan_diloco.titan.version import needs_03
 
 

@@ -532,6 +532,16 @@ def test_settings_of_a_stopped_run_may_change_once_nobody_may_come_back_to_the_o
     hub.store.close()
 
 
+def test_an_amendment_can_split_the_data_of_an_own_loader(tmp_path: Path) -> None:
+    clock = Clock()
+    hub, (a, b) = a_stopped_run(tmp_path, clock)
+    clock.t += 60.0
+    a.enter(amend=True, **{"data.loader_ranks": 2})
+    with pytest.raises(RequestError, match="loader_ranks: None here, 2 in the run"):
+        b.join()
+    hub.store.close()
+
+
 @pytest.mark.parametrize("changed", [{"semi_sync.outer.momentum": 0.0}, {"semi_sync.method": "local_sgd"}])
 def test_a_change_that_the_state_does_not_fit_is_refused(tmp_path: Path, changed: dict[str, object]) -> None:
     clock = Clock()
