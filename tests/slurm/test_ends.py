@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from tests.slurm.login_node import ALONE, LoginNode
+from tests.slurm.ordinary_user import hand_over
 
 DAMAGED = """#!/bin/bash
 [ -e {mark} ] || echo "$SLURMD_NODENAME" >{mark}
@@ -88,6 +89,7 @@ def test_a_node_with_a_damaged_gpu_is_left_out_by_the_jobs_that_follow(
     smi = tmp_path / "nvidia-smi"
     smi.write_text(DAMAGED.format(mark=tmp_path / "mark"))
     smi.chmod(0o755)
+    hand_over(tmp_path)
     setup = ("--slurm.setup", f'["export PATH={tmp_path}:$PATH"]')
     first, second, third = login.submit("damaged", *setup, chain=3)
     run, cluster = login.run("damaged"), login.cluster
@@ -107,6 +109,7 @@ def test_a_faulty_node_and_a_node_that_the_user_avoids_are_both_excluded(
     smi = tmp_path / "nvidia-smi"
     smi.write_text(DAMAGED.format(mark=tmp_path / "mark"))
     smi.chmod(0o755)
+    hand_over(tmp_path)
     cluster, run = login.cluster, login.run("avoided")
     avoided, faulty = cluster.nodes
     settings = (

@@ -9,7 +9,6 @@ import tomli_w
 
 from torchtitan_diloco.config.parsing.expansion import escape_paths
 from torchtitan_diloco.config.parsing.values import WrongValue, check_value
-from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import get, keys, kinds
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
@@ -38,14 +37,16 @@ def to_toml(config: RunConfig) -> str:
 
 def drop_unwritable(document: dict[str, Any], config: RunConfig) -> None:
     """Remove the values that only the user's job.base can give, such as its optimizer's name. It gives them again."""
-    for key, value in base_values(config.job.base).items() if is_user_base(config.job.base) else ():
+    for key, kind in keys().items() if is_user_base(config.job.base) else ():
         *parents, leaf = key.split(".")
         table = reduce(lambda node, name: node.get(name, {}), parents, document)
+        value = get(config, key)
+        if isinstance(value, dict) or (isinstance(value, list) and any(map(is_dataclass, value))):
+            continue  # no base gives tables
         try:
-            check_value(keys()[key], ABSENT if value is None else value)
+            check_value(kind, ABSENT if value is None else value)
         except WrongValue:
-            if get(config, key) == value:
-                table.pop(leaf, None)
+            table.pop(leaf, None)
 
 
 def _plain(value: Any, *, keep_absent: bool) -> Any:
