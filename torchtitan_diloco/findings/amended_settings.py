@@ -36,12 +36,14 @@ class Amended:
         adopted: Those of the hub's state, or else of the island's checkpoint.
         pending: The requests that wait at the island or at the hub, by id.
         names: The run's names for the file's sources. If they are unknown, amended weights are taken in their order.
+        may_be_behind: Whether another site may have amended the run since. No finding is then an error.
     """
 
     config: RunConfig
     adopted: Sequence[Amendment]
     pending: Mapping[str, Request]
     names: Sequence[str] = ()
+    may_be_behind: bool = False
 
     @property
     def _amendments(self) -> tuple[Amendment, ...]:
@@ -90,12 +92,17 @@ class Amended:
             elif key == TOKENS and value > in_effect[key] and AgreedBudget.of(self._amendments).last_step:
                 yield self._spent(fact, value)
             elif self._is_edited(key, value, before):
-                yield Finding(fact, remedy, severity="error")
+                yield self._refusal(fact, remedy)
             else:
                 yield Finding(f"{fact} from {self._source(key)}", remedy, severity="note")
         if in_effect[LR_SCALE] != 1:
             scaled = f"optimizer.lr: `amend --lr-scale` multiplies it by {in_effect[LR_SCALE]:g}"
             yield Finding(scaled, "`amend --lr-scale 1` undoes that", severity="note")
+
+    def _refusal(self, fact: str, remedy: str) -> Finding:
+        if self.may_be_behind:
+            return Finding(f"{fact}, unless another site has amended it since this site's checkpoint", remedy)
+        return Finding(fact, remedy, severity="error")
 
     def _is_edited(self, key: str, value: Any, before: RunConfig | None) -> bool:
         """Without an earlier file, a value counts as an edit if the run has never had it. It records no file's weights."""
@@ -115,7 +122,7 @@ class Amended:
         return Finding(
             f"{fact} from `amend`, and has spent it",
             f"to train on, write a budget that the run has not had, such as {tokens + 1}; otherwise write the adopted value",
-            severity="error" if is_done else "warning",
+            severity="error" if is_done and not self.may_be_behind else "warning",
         )
 
 

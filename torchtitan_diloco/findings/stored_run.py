@@ -166,7 +166,9 @@ def _amended(config: RunConfig, hub: Described, checkpoint: Path | None, corpora
     names = (
         [source.name for source in _sources(config, corpora, held_out_placement(config))] if corpora else []
     )
-    return Amended(config, adopted, pending, names if len(names) == len(config.data.sources) else ())
+    names = names if len(names) == len(config.data.sources) else []
+    may_be_behind = len(config.island_ids) > 1 and not _is_of_run(hub, config)
+    return Amended(config, adopted, pending, names, may_be_behind)
 
 
 def _can_ask(config: RunConfig) -> bool:

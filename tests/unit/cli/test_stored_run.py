@@ -192,7 +192,8 @@ def test_an_edit_that_an_amendment_overrides_passes_once_it_is_requested_too(com
     command("amend outputs/run --semi_sync.outer.lr 0.3 --no-wait")
     assert "has no effect, because the run has adopted 0.3 from `amend`" in command("validate run.toml")
     edit("semi_sync.outer.lr", 0.4)
-    assert "amend run.toml --semi_sync.outer.lr 0.4`" in command(SUBMIT, code=2)
+    said = command(SUBMIT)  # without the hub, the checkpoint does not speak for the other site
+    assert "amend run.toml --semi_sync.outer.lr 0.4`" in said and "unless another site has amended" in said
     command("amend run.toml --semi_sync.outer.lr 0.4 --no-wait")
     assert "semi_sync.outer.lr: 0.4 has no effect" not in command(SUBMIT)
 
