@@ -39,6 +39,14 @@ def has_taken_part(marks: Sequence[Mark], island: int) -> bool:
     return island in holders_in([mark for mark in marks if not mark.is_empty])
 
 
+def override_since(marks: Sequence[Mark], is_new: bool) -> int:
+    """Return the epoch time before which an override file does not count.
+
+    A request to start the run again does not apply to a run that has begun since, as after a request at two sites.
+    """
+    return max((mark.began for mark in marks if is_new), default=0)
+
+
 def standing_end(marks: Sequence[Mark]) -> Mark | None:
     """Return the mark of the run's end, unless the final model is lost, or an island has rolled back or trained on since."""
     held = _still_held(marks)

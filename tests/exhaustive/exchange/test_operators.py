@@ -12,6 +12,7 @@ from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.exchange.gloo import marker, membership, overtakings, start_rule, starter
+from torchtitan_diloco.exchange.gloo.place import place_of
 from torchtitan_diloco.net.mark_queries import standing_end
 from torchtitan_diloco.observe import requests
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -63,7 +64,7 @@ def ignore_the_identity(monkeypatch):
 
 
 def ignore_the_place(monkeypatch):
-    monkeypatch.setattr(marker, "require_own_place", lambda *_: None)
+    monkeypatch.setattr(marker, "require_own_place", lambda *_, **__: None)
 
 
 def guess_a_repetition(monkeypatch):
@@ -269,7 +270,7 @@ def test_an_island_moves_only_with_its_folder_or_on_request(run, way):
     reason = run.start_job(moved, 60)
     run.run(100)
     is_refused = reason[0].startswith(
-        f"refused: island.id: island 0 of this run has its model at {large.folder}"
+        f"refused: island.id: island 0 of this run has its model at {place_of(large.folder / 'island-0')}"
     )
     assert is_refused == (way in ("nothing", "an old copy")), reason
 

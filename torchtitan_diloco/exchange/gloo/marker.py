@@ -42,6 +42,7 @@ class Marker:
         self.is_new = True
         self.length = 0
         self._place = place_of(hello.folder)
+        self._was_member = hello.island in primary.saved.islands
         self._requests: dict[str, dict[str, Any]] = {}
         self._tokens = 0
         self._takeovers: tuple[Takeover, ...] = ()
@@ -97,7 +98,7 @@ class Marker:
 
     def require_own_place(self, marks: list[Mark]) -> None:
         """Like ``check_place``, with marks that have been read."""
-        require_own_place(self._describe(), marks, self._primary.file)
+        require_own_place(self._describe(), marks, self._primary.file, was_member=self._was_member)
 
     def shows_repetition(self) -> bool:
         """Return whether the island's run has been started again under its name."""

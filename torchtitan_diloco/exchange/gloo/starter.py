@@ -16,6 +16,7 @@ from torchtitan_diloco.net.mark_queries import (
     holders_in,
     latest_marks,
     marks_of_run,
+    override_since,
     requests_at,
     standing_end,
 )
@@ -141,8 +142,6 @@ class Starter:
         others = [_candidate(p) for p in peers if p.phase in WAITING and p.island != hello.island]
         if self._why_stopped:
             me, *others = (each._replace(reach=0) for each in (me, *others))
-        # A request to start the run again does not apply to a run that has begun since, as after a request at two sites.
-        began = max((mark.began for mark in self._marks or () if me.is_new), default=0)
         facts = Facts(
             me=me,
             origin=state.origin or UNKNOWN,
@@ -161,7 +160,7 @@ class Starter:
             is_overdue=is_overdue or any(p.phase == "due" for p in peers),
             patience_s=self._config.patience_s,
             override=primary.file.override,
-            is_overridden=primary.file.is_overridden(since=began),
+            is_overridden=primary.file.is_overridden(since=override_since(self._marks or (), me.is_new)),
             # Without a budget, a history can reach the last step with fewer tokens than the one that it is to pass.
             may_overtake=bool(self._config.overtake and clock and clock.budget),
         )
