@@ -96,6 +96,7 @@ class Facts:
         found, num_islands, is_overdue: See ``outer.bootstrap``.
         is_overridden: Whether the file ``override`` exists.
         may_overtake: ``lighthouse.overtake``, in a run with a token budget.
+        together: Whether a launcher starts all islands, so that none has a chain to keep.
     """
 
     me: Candidate
@@ -117,6 +118,7 @@ class Facts:
     override: Path | None = None
     is_overridden: bool = False
     may_overtake: bool = False
+    together: bool = False
 
     @property
     def waiting(self) -> list[Candidate]:
@@ -126,6 +128,12 @@ class Facts:
     def best(self) -> Candidate:
         """The waiting island with the longest history. All of them compute the same one."""
         return max(self.waiting, key=lambda each: (each.standing, -each.island))
+
+    @property
+    def is_needed_to_begin(self) -> bool:
+        """Whether other sites would wait for this island's chain before they start a new run."""
+        is_awaited = self.found == "wait_all" if self.founder is None else self.founder == self.me.island
+        return is_awaited and not self.together
 
     @property
     def lacks_weights(self) -> bool:
@@ -150,7 +158,7 @@ def decide(facts: Facts) -> Decision:
         return Decision(Action.FOUND if me.is_new else Action.TAKE_OVER, why)
 
     if end and end.length >= facts.length and end.standing >= me.standing:
-        if me.is_new and has_taken_part(marks, me.island):
+        if me.is_new and (facts.is_needed_to_begin or has_taken_part(marks, me.island)):
             # If all holders come back empty, nothing is left to lose, and the run starts again. So its chain must go on.
             return Decision(Action.WAIT, _final_model(facts, marks, end))
         if me.island not in finished_islands(marks):  # otherwise it has gone back on purpose

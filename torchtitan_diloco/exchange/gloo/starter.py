@@ -163,6 +163,7 @@ class Starter:
             is_overridden=primary.file.is_overridden(since=override_since(self._marks or (), me.is_new)),
             # Without a budget, a history can reach the last step with fewer tokens than the one that it is to pass.
             may_overtake=bool(self._config.overtake and clock and clock.budget),
+            together=hello.together,
         )
         decision = decide(facts)
         if is_overdue:

@@ -110,7 +110,9 @@ CASES = {
     # The end.
     "a queued site learns of it": (BEHIND, {"marks": [ended(1)]}, Action.END),
     "so does the last member of a fork": (LAST, {"marks": [ended(1)]}, Action.END),
-    "so does an island that never took part": (NEW, {"marks": [ended(1)]}, Action.END),
+    "so does an island that never took part": (NEW, {"marks": [ended(1)], "founder": 1}, Action.END),
+    "unless it would start a repetition": (NEW, {"marks": [ended(1)]}, "holds the final model"),
+    "or a repetition would wait for it": (NEW, {"marks": [ended(1)], "founder": None}, "holds the final model"),
     "it holds with a lowered budget": (BEHIND, {"marks": [ended(1, tokens=600)]}, Action.END),
     "a history with more tokens goes on": (LAST, {"marks": [ended(1, tokens=399)]}, Action.RESTART),
     "so does the next best one if the final model is purged": (BEHIND, {"marks": [ended(1), emptied(1)]}, Action.OVERTAKE),
