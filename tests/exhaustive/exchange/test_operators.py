@@ -301,3 +301,17 @@ def test_a_finished_site_that_has_kept_its_folder_is_refused_by_the_repeated_run
         reason = run.start_job(kept, 1000)
         run.run(200)
         assert reason[0].startswith("refused: job.name: this island's checkpoints belong to an earlier run")
+
+
+def test_a_repeated_run_does_not_inherit_the_amendments_of_a_run_without_an_identity(tmp_path):
+    with campaign(tmp_path, islands=2, tokens=160, kind=OperatedCampaign, overtake=False, actions=()) as run:
+        run.is_legacy = True
+        run.begin()
+        first = run.sites[0]
+        run.ask_for(first, {LR_SCALE: 0.5})
+        run.run(20_000, lambda: all(site.submitted is None for site in run.sites))
+        assert settings_in_effect({}, agreed_in(first.saved_state))[LR_SCALE] == 0.5
+        run.begin()
+        run.ask_to_start_again(first)
+        run.run(20_000, lambda: all(site.submitted is None for site in run.sites))
+        assert settings_in_effect({}, agreed_in(first.saved_state))[LR_SCALE] == 1

@@ -24,7 +24,7 @@ from torchtitan_diloco.net.run_marks import Mark
 from torchtitan_diloco.observe.requests import ask_again
 from torchtitan_diloco.outer.bootstrap import founder_of
 from torchtitan_diloco.outer.lineage import Fork, fork_at_takeover
-from torchtitan_diloco.outer.origin import UNKNOWN, Takeover
+from torchtitan_diloco.outer.origin import UNKNOWN, Takeover, is_replaced
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
@@ -109,7 +109,10 @@ class Starter:
 
     def carry_amendments(self, state: OuterState) -> None:
         """Request the amendments that the marks show and ``state`` lacks. Call once the island holds the run's state."""
-        requests = requests_at(self._marks_of(state), state.generation)
+        # The marks may have been read before the run was repeated.
+        replaces = (state.origin or UNKNOWN).replaces
+        marks = [m for m in self._marks_of(state) if not is_replaced(m.began or 1, m.generation, replaces)]
+        requests = requests_at(marks, state.generation)
         ask_again(self._hello.folder, requests, state.amendments)
 
     def lost_fork(self, state: OuterState) -> Fork | None:
