@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_diloco.net.run_marks import Mark
+from torchtitan_diloco.outer.budget import Budgets
 
 
 def marks_of_run(marks: Sequence[Mark], began: int) -> list[Mark]:
@@ -85,6 +86,11 @@ def requests_at(marks: Sequence[Mark], generation: int) -> dict[str, dict[str, A
         for name, request in mark.amendments.items()
     }
     return dict(sorted(found.items()))
+
+
+def budgets_at(marks: Sequence[Mark], generation: int) -> list[Budgets]:
+    """Return the budgets of the histories that ``requests_at`` draws on."""
+    return [mark.budgets for mark in marks if mark.generation >= generation]
 
 
 def at_place(marks: Sequence[Mark], island: int) -> str:

@@ -17,6 +17,7 @@ import msgspec
 
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.net.http_client import direct_client
+from torchtitan_diloco.outer.budget import Budgets
 from torchtitan_diloco.outer.origin import Takeover, is_replaced
 from torchtitan_diloco.outer.rollback import unpack
 
@@ -41,6 +42,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         has_left: Whether its job has stopped training.
         sent: The epoch time of the mark.
         takeovers: In the mark of an end, those of the final history.
+        budgets: The token budgets that its history has adopted, from files and from requests.
     """
 
     island: int
@@ -58,6 +60,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     has_left: bool = False
     sent: float = 0.0
     takeovers: tuple[Takeover, ...] = ()
+    budgets: Budgets = ()
 
     @property
     def is_empty(self) -> bool:

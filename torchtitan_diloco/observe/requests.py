@@ -12,7 +12,8 @@ from typing import Any
 from torchtitan_diloco.durable import Lines, sync
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.outer.amendments import Amendment
-from torchtitan_diloco.outer.settings_in_effect import Request, still_wanted
+from torchtitan_diloco.outer.budget import Budgets, budgets_of
+from torchtitan_diloco.outer.settings_in_effect import Request, still_wanted, without_overruled
 
 logger = logging.getLogger(__name__)
 
@@ -27,15 +28,26 @@ def ask(island_folder: Path, name: str, changes: dict[str, Any]) -> None:
 
 
 def ask_again(
-    island_folder: Path | None, requests: Mapping[str, Request], agreed: Sequence[Amendment]
+    island_folder: Path | None,
+    requests: Mapping[str, Request],
+    agreed: Sequence[Amendment],
+    histories: Sequence[Budgets] = (),
 ) -> None:
     """Pass on the ``requests`` that another history has adopted, so that the one with the ``agreed`` amendments does too.
 
     They keep their ids, and so their order. A request that this island has withdrawn stays withdrawn.
+
+    Args:
+        histories: The budgets of the histories that have adopted the requests. A budget that a file has raised since is
+            left out, and is withdrawn if it was requested at this island.
     """
     if island_folder is None:
         return
-    known = {each.id for each in agreed} | {name for name, _ in _entries(island_folder)}
+    histories = [*histories, budgets_of(agreed)]
+    adopted = {each.id for each in agreed}
+    _withdraw_overruled(island_folder, adopted, histories)
+    requests = without_overruled(requests, histories)
+    known = adopted | {name for name, _ in _entries(island_folder)}
     for name in sorted(requests.keys() - known):
         if wanted := still_wanted(name, requests[name], agreed):
             logger.info("this history lacks the amendment %s, so it is requested again", wanted)
@@ -43,6 +55,21 @@ def ask_again(
                 ask(island_folder, name, wanted)
             except OSError as error:
                 logger.warning("%s", unwritable(island_folder / FILE, error))
+
+
+def _withdraw_overruled(island_folder: Path, adopted: set[str], histories: Sequence[Budgets]) -> None:
+    own = {name: request for name, request in asked(island_folder).items() if name not in adopted}
+    for name, rest in without_overruled(own, histories).items():
+        if rest == own[name]:
+            continue
+        logger.warning("the budget of amendment %s is dropped, because a file has raised the budget", name)
+        try:
+            if rest:
+                ask(island_folder, name, rest)
+            else:
+                take_back(island_folder.parent, name)
+        except OSError as error:
+            logger.warning("%s", unwritable(island_folder / FILE, error))
 
 
 def take_back(run_folder: Path, name: str) -> None:

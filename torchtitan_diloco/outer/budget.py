@@ -12,6 +12,9 @@ from torchtitan_diloco.outer.amendments import LAST_STEP, TOKENS, Amendment, Cha
 
 _CONFIGURED, _END = "budget-", "end-"  # prefixes of ids; within a slot, the end sorts after every request
 
+Budgets = tuple[tuple[str, int], ...]
+"""The id and the value of each budget that a history has adopted, in that order."""
+
 
 @dataclass(frozen=True, slots=True)
 class AgreedBudget:
@@ -71,6 +74,25 @@ class Budget:
 def is_automatic(amendment: Amendment) -> bool:
     """Whether this module made the amendment, rather than the ``amend`` command."""
     return amendment.id.startswith((_CONFIGURED, _END))
+
+
+def budgets_of(amendments: Iterable[Amendment]) -> Budgets:
+    return tuple((each.id, each.changes[TOKENS][1]) for each in amendments if TOKENS in each.changes)
+
+
+def overruled(histories: Sequence[Budgets]) -> set[str]:
+    """Return the ids of the requests for a budget that a higher budget in a file replaces, in any of the ``histories``.
+
+    A file's budget has no date, so it counts as later unless the request's own history had adopted it first.
+    """
+    from_files = {each for history in histories for each in history if each[0].startswith(_CONFIGURED)}
+    return {
+        name
+        for history in histories
+        for index, (name, tokens) in enumerate(history)
+        if not name.startswith(_CONFIGURED)
+        if any(raised > tokens for _, raised in from_files.difference(history[:index]))
+    }
 
 
 def highest_budget(amendments: Sequence[Amendment]) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from torchtitan_diloco.outer.amendments import LR_SCALE, TOKENS, WEIGHTS, Amendment, Changes, at
-from torchtitan_diloco.outer.budget import AgreedBudget, Budget, is_automatic
+from torchtitan_diloco.outer.budget import AgreedBudget, Budget, Budgets, budgets_of, is_automatic, overruled
 from torchtitan_diloco.outer.slots import ENDLESS
 
 NOT_CONFIGURED: dict[str, Any] = {WEIGHTS: {}, LR_SCALE: 1.0}
@@ -52,6 +52,17 @@ def still_wanted(name: str, request: Request, agreed: Iterable[Amendment]) -> di
     return {key: value for key, value in request.items() if key not in replaced}
 
 
+def without_overruled(
+    requests: Mapping[str, Request], histories: Sequence[Budgets]
+) -> dict[str, dict[str, Any]]:
+    """Remove the ``overruled`` budgets from the requests, which may leave a request empty."""
+    names = overruled(histories)
+    return {
+        name: {key: value for key, value in request.items() if not (key == TOKENS and name in names)}
+        for name, request in requests.items()
+    }
+
+
 def with_pending(agreed: Sequence[Amendment], pending: Mapping[str, Request]) -> tuple[Amendment, ...]:
     """Return the amendments that a run will have once it has adopted the ``pending`` requests, which are given by id."""
     known = {each.id for each in agreed}
@@ -72,7 +83,7 @@ def repairs(agreed: Sequence[Amendment]) -> dict[str, Changes]:
     made = requested(agreed)
     for key, applied in {key: each for each in made for key in each.changes}.items():
         latest = max((each for each in made if key in each.changes), key=lambda each: each.id)
-        if latest is not applied:
+        if latest is not applied and not (key == TOKENS and latest.id in overruled([budgets_of(agreed)])):
             pair = [applied.changes[key][1], latest.changes[key][1]]
             found.setdefault(f"{latest.id}+{applied.id}", {})[key] = pair
     return dict(found)

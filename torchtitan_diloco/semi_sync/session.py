@@ -29,6 +29,7 @@ from torchtitan_diloco.observe.reading import NEVER_MERGED
 from torchtitan_diloco.observe.requests import ask_again
 from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.tape import has_fused_rda
+from torchtitan_diloco.outer.budget import budgets_of
 from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.lineage import Fork, fork_between
@@ -268,7 +269,8 @@ class Session:
             if fork := fork_between(before, outer.describe()):
                 self._abandon(fork)
                 # The user was told that the run has adopted these.
-                ask_again(self._setup.trace.folder, requests_of(agreed_in(before)), outer.amendments)
+                lost = agreed_in(before)
+                ask_again(self._setup.trace.folder, requests_of(lost), outer.amendments, [budgets_of(lost)])
             # A member still gets the outcomes of its open slots. A new member gets none of its earlier ones.
             missed = math.inf if joined.new_member else outer.slot
             counted = self._account.reconcile(outer, joined.receipts, missed)

@@ -8,7 +8,7 @@ from tests.helpers.gossip import Recorder
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.observe.requests import ask, ask_again, asked, take_back
 from torchtitan_diloco.outer.amendments import LR, LR_SCALE, TOKENS, WEIGHTS, Amendment, adopt
-from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.outer.budget import Budget, budgets_of
 from torchtitan_diloco.outer.settings_in_effect import (
     repairs,
     requests_of,
@@ -84,3 +84,29 @@ def test_another_history_gets_the_weights_by_source_and_a_withdrawn_request_stay
     take_back(folder.parent, "3")
     ask_again(folder, requests, ())
     assert asked(folder) == {}
+
+
+def raised(agreed, tokens):
+    return adopt(agreed, Budget(tokens).request(agreed), len(agreed))
+
+
+@pytest.mark.parametrize("is_own", [False, True], ids=["from a mark", "requested here"])
+@pytest.mark.parametrize(
+    "known, tokens, is_carried", [(1000, 800, False), (2000, 800, True), (1000, 3000, True)]
+)
+def test_a_lost_budget_yields_to_a_higher_one_in_a_file_that_it_did_not_know(
+    live, is_own, known, tokens, is_carried
+):
+    folder = live._trace.folder
+    first = raised((), 1000)
+    lost = adopt(raised(first, known), {"1": {TOKENS: [known, tokens]}}, 5)
+    if is_own:
+        ask(folder, "1", {TOKENS: tokens})
+    ask_again(folder, requests_of(lost), raised(first, 2000), [budgets_of(lost)])
+    assert asked(folder) == ({"1": {TOKENS: tokens}} if is_carried else {})
+
+
+def test_no_repair_undoes_a_later_budget_in_a_file():
+    agreed = adopt(raised((), 1000), {"2": {TOKENS: [1000, 800]}}, 1)
+    agreed = adopt(agreed, {"1": {TOKENS: [1000, 900]}}, 2)
+    assert repairs(agreed) and not repairs(raised(agreed, 2000))

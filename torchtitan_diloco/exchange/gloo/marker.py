@@ -13,7 +13,7 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.mark_queries import finished_islands, latest_marks, marks_of_run, standing_end
 from torchtitan_diloco.net.run_marks import Mark, name_digest, parse, replica_ids, spell
-from torchtitan_diloco.outer.budget import highest_budget
+from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.origin import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
 from torchtitan_diloco.outer.rollback import unpack
 from torchtitan_diloco.outer.settings_in_effect import requests_of
@@ -44,6 +44,7 @@ class Marker:
         self._place = place_of(hello.folder)
         self._was_member = hello.island in primary.saved.islands
         self._requests: dict[str, dict[str, Any]] = {}
+        self._budgets: Budgets = ()
         self._tokens = 0
         self._takeovers: tuple[Takeover, ...] = ()
         self._fragments = 1
@@ -57,6 +58,7 @@ class Marker:
         self.origin = state.origin
         self.is_new = not state.turn
         self._requests = requests_of(state.amendments)
+        self._budgets = budgets_of(state.amendments)
         self._tokens = state.merged_tokens
         self._takeovers = state.takeovers
         self._fragments = len(state.states)
@@ -174,6 +176,7 @@ class Marker:
             place=self._place,
             amendments=self._requests,
             tokens=self._tokens,
+            budgets=self._budgets,
         )
 
     def _send(self, mark: Mark) -> None:
@@ -185,5 +188,5 @@ class Marker:
 
 def _outline(mark: Mark) -> tuple[object, ...]:
     """Return all but the progress, apart from whether there is any."""
-    history = mark.began, mark.generation, bool(mark.standing), mark.term, mark.amendments
+    history = mark.began, mark.generation, bool(mark.standing), mark.term, mark.amendments, mark.budgets
     return *history, mark.holders, mark.length, mark.since

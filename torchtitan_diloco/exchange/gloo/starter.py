@@ -13,6 +13,7 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Candidate, Decision, Facts, decide
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.mark_queries import (
+    budgets_at,
     holders_in,
     latest_marks,
     marks_of_run,
@@ -113,7 +114,7 @@ class Starter:
         replaces = (state.origin or UNKNOWN).replaces
         marks = [m for m in self._marks_of(state) if not is_replaced(m.began or 1, m.generation, replaces)]
         requests = requests_at(marks, state.generation)
-        ask_again(self._hello.folder, requests, state.amendments)
+        ask_again(self._hello.folder, requests, state.amendments, budgets_at(marks, state.generation))
 
     def lost_fork(self, state: OuterState) -> Fork | None:
         """Return where ``state`` has left the history with which the run has ended. Marks of 0.8.0 do not show that."""
