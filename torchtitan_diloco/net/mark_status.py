@@ -4,12 +4,19 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from torchtitan_diloco.net.mark_queries import finished_islands, holders_in, latest_marks, requests_at
+from torchtitan_diloco.net.mark_queries import (
+    budgets_at,
+    finished_islands,
+    holders_in,
+    latest_marks,
+    requests_at,
+)
 from torchtitan_diloco.net.run_marks import Mark
 from torchtitan_diloco.observe.views.tables import Column, count
 from torchtitan_diloco.outer.amendment_requests import describe
-from torchtitan_diloco.outer.amendments import TOKENS
-from torchtitan_diloco.outer.settings_in_effect import settings_in_effect, with_pending
+from torchtitan_diloco.outer.amendments import TOKENS, Amendment
+from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.outer.settings_in_effect import settings_in_effect, with_pending, without_overruled
 
 COLUMNS = (
     Column("id", "island"),
@@ -34,9 +41,9 @@ def marks_status(
     best = max((mark.standing for mark in latest.values()), default=0)
     generation = max((mark.generation for mark in latest.values()), default=0)
     requests = requests_at(marks, generation)
-    in_effect = settings_in_effect(dict.fromkeys(_keys_in(requests)), with_pending((), requests))
-    # A mark's length is the highest budget that the run has had, unless `amend` has set another.
-    budget = in_effect.get(TOKENS) or max([tokens or 0, *(mark.length for mark in latest.values() if tokens)])
+    wanted = without_overruled(requests, budgets_at(marks, generation))
+    in_effect = settings_in_effect(dict.fromkeys(_keys_in(wanted)), with_pending((), wanted))
+    budget = in_effect.get(TOKENS) or _configured_budget(list(latest.values()), tokens)
     return {
         "run": name,
         "source": "lighthouse",
@@ -48,8 +55,19 @@ def marks_status(
             for island in sorted({*sites, *latest, *holders_in(marks)})
         ],
         "amendments": [{"id": name, "changes": request} for name, request in requests.items()],
-        "settings_in_effect": {key: in_effect[key] for key in _keys_in(requests)},
+        "settings_in_effect": {key: in_effect[key] for key in _keys_in(wanted)},
     }
+
+
+def _configured_budget(marks: Sequence[Mark], tokens: int | None) -> int:
+    """Return the budget of a run in which the files decide it. ``tokens`` is that of the file here."""
+    if not tokens:
+        return 0
+    if budgets := max(marks, key=lambda mark: mark.standing, default=Mark(0)).budgets:
+        adopted = [Amendment(name, 0, {TOKENS: [0, value]}) for name, value in budgets]
+        files = [tokens, *(mark.length for mark in marks)]
+        return max(Budget(each).in_effect(adopted).tokens for each in files if each)
+    return max([tokens, *(mark.length for mark in marks)])
 
 
 def _keys_in(requests: Mapping[str, Mapping[str, Any]]) -> list[str]:

@@ -98,3 +98,21 @@ def test_a_drained_site_has_no_jobs_left(command):
     for expected in (6, 0):
         assert json.loads(command("status run.toml --json"))["islands"][0]["jobs_left"] == expected
         Path("outputs/run/island-0/stop").write_text("drained by its user\n")
+
+
+@pytest.mark.parametrize("raised", [20_000, 900])
+def test_a_budget_that_a_file_has_raised_replaces_an_amended_one(command, raised):
+    budgets = ((f"budget-{9000:016d}", 9000), ("1", 800), (f"budget-{raised:016d}", raised))
+    marks = [
+        Mark(
+            i,
+            5,
+            standing=80 + i,
+            since=1.0,
+            amendments={"1": {"training.tokens": 800}},
+            budgets=budgets[: 2 + i],
+        )
+        for i in (0, 1)
+    ]
+    said = command("status run.toml", *marks)
+    assert f"The token budget is {raised:,}." in said and "In effect" not in said
