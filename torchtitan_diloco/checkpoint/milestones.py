@@ -134,6 +134,13 @@ def milestones(folder: Path) -> list[Milestone]:
     return found
 
 
+def in_use(folder: Path) -> Path | None:
+    """Return the milestone in a ``FOLDER`` that ``milestones.command`` is working on."""
+    with suppress(OSError, ValueError):
+        return folder / (folder / IN_USE).read_text()
+    return None
+
+
 def set_aside_after(
     folder: Path, step: int, slot: int | None = None, spare: Collection[Path] = ()
 ) -> list[Path]:
@@ -236,11 +243,9 @@ class MilestoneWriter:
     def _prune(self) -> None:
         found = milestones(self.folder)
         kept = thin_out([one.step for one in found], self._keep)
-        in_use = ""
-        with suppress(OSError, ValueError):
-            in_use = (self.folder / IN_USE).read_text()
+        busy = in_use(self.folder)
         for one in found:
-            if one.step not in kept and one.path.name != in_use:
+            if one.step not in kept and one.path != busy:
                 shutil.rmtree(set_aside(one.path), ignore_errors=True)
 
 

@@ -44,6 +44,8 @@ AT_ONCE = 1 << 24
 """Values that are read at once."""
 AVERAGED_AT_ONCE = 1 << 20
 
+LOST = "its history has lost against one with more tokens, with which the run has ended at another site"
+
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
@@ -121,7 +123,7 @@ def newest(
     chosen = _select(run, config, island, step, hub)
     if chosen.anchors:
         island = None  # all islands hold the same model, so another may have a later state of it
-    caveat = _caveat(chosen, run, config, island)
+    caveat = "; ".join(filter(None, [chosen.caveat, _caveat(chosen, run, config, island)]))
     return replace(chosen, caveat=caveat and f"{chosen.describe()} is not the run's final model: {caveat}")
 
 
@@ -216,7 +218,10 @@ def stored_states(
         known = KnownHistory.of(folder, newest_state(place))
         own_checkpoints = _complete_checkpoints(place, number)
         # The newest one stays even if it has lost, since it may be the only model that is left.
-        found += own_checkpoints[:1] + _unless_lost(own_checkpoints[1:], known)
+        found += [
+            one if _unless_lost([one], known) else replace(one, caveat=LOST) for one in own_checkpoints[:1]
+        ]
+        found += _unless_lost(own_checkpoints[1:], known)
         kept += _unless_lost([_of_milestone(number, one) for one in milestones(place / FOLDER)], known)
     # An island that has yet to follow a rollback still has the discarded history in place.
     states = [one.outer["outer"] for one in (*found, *kept) if one.anchors]

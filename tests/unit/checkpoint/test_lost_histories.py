@@ -8,7 +8,7 @@ from torchtitan_diloco.checkpoint.lost_histories import record_loss
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.checkpoint.rollbacks import discard_lost
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.export.checkpoints import stored_states
+from torchtitan_diloco.export.checkpoints import newest, stored_states
 from torchtitan_diloco.launcher.rollback import LocalRollback
 from torchtitan_diloco.outer import lineage
 from torchtitan_diloco.outer.origin import Takeover
@@ -77,9 +77,20 @@ def test_a_site_that_never_meets_the_winner_can_still_export_its_last_model(site
     fork = lineage.fork_at_takeover(site.own.describe(), site.winner().takeovers)
     record_loss(site.place.parent, site.own.describe(), fork)
     assert site.offered() == ([10, 20], [10, 20, 40])
+    assert "has lost" in newest(site.run, load_config(site.run / "config.toml").config, None, None).caveat
     site.save(site.train(site.own, 1, kept=False))  # the winner's site was purged
     assert site.offered() == ([10, 20, 30, 40, 50],) * 2
 
 
 def test_a_site_that_is_only_behind_the_winner_has_lost_nothing(site):
     assert lineage.fork_at_takeover(site.common.describe(), site.winner().takeovers) is None
+
+
+def test_a_lost_milestone_stays_while_the_command_works_on_it(site):
+    site.save(site.winner())
+    (site.place / "milestones/in-use").write_text("step-30")
+    discard_lost(site.place)
+    assert "milestones/step-30" in site.on_disk() and "milestones/step-40" not in site.on_disk()
+    (site.place / "milestones/in-use").unlink()
+    discard_lost(site.place)
+    assert "milestones/step-30" not in site.on_disk()
