@@ -34,6 +34,17 @@ def remote_gloo_run(run: str) -> RunConfig | None:
     return None if has_islands else config
 
 
+def kept_status(run: str) -> dict[str, Any] | None:
+    """Describe the run from the marks that `lighthouse` has stored here, if ``run`` is its file and there are any."""
+    if is_url(run) or not is_run_file(Path(run)):
+        return None
+    with suppress(UserError, OSError):  # the marks only add to what an island's folder shows
+        config = load_config(run, needs_plugins=False).config
+        if commits_among_peers(config) and MarkKeeper(run_folder(config)).load():
+            return read_status(config)
+    return None
+
+
 def read_status(config: RunConfig) -> dict[str, Any]:
     """Describe the run from the marks that `lighthouse` has stored here, or else from the Lighthouse. Raises UserError."""
     folder = run_folder(config)

@@ -14,7 +14,7 @@ from torchtitan_diloco.cli.arguments import (
     Parser,
     shown,
 )
-from torchtitan_diloco.cli.lighthouse_status import read_status, remote_gloo_run
+from torchtitan_diloco.cli.lighthouse_status import kept_status, read_status, remote_gloo_run
 from torchtitan_diloco.cli.sources import SourceOptions
 from torchtitan_diloco.errors import EXIT_FAILED, UserError
 from torchtitan_diloco.net.mark_status import COLUMNS, marks_lines
@@ -87,13 +87,14 @@ def main(argv: list[str]) -> int:
                 print(json.dumps(status), flush=True)
         else:
             show(updates, in_place=options.watch and sys.stdout.isatty(), details=options.details)
+            if not options.watch and (kept := kept_status(options.run)):
+                print()
+                print_marks(kept)
     return 0
 
 
 def show_marks(status: dict[str, Any], options: Status) -> int:
     """Show what the Lighthouse knows, and return the exit code. Raises UserError."""
-    from torchtitan_diloco.observe.views.terminal import grids, wide_console
-
     if options.serve or options.watch or options.details:
         raise UserError(
             "--serve, --watch and --details need an island's events, and this machine has only the Lighthouse's marks; "
@@ -103,14 +104,20 @@ def show_marks(status: dict[str, Any], options: Status) -> int:
         return check(status, options)
     if options.json:
         print(json.dumps(status))
-        return 0
+    else:
+        print_marks(status)
+    return 0
+
+
+def print_marks(status: dict[str, Any]) -> None:
+    from torchtitan_diloco.observe.views.terminal import grids, wide_console
+
     print(printable(f"{status['run']}, as its Lighthouse knows it"))
     console = wide_console()
     console.print(*grids(COLUMNS, status["islands"], console.width), "", sep="\n")
     alerts = (alert_line(alert["kind"], alert["message"]) for alert in status["alerts"])
     for line in (*marks_lines(status), *alerts):
         print(printable(line))
-    return 0
 
 
 def check(status: dict[str, Any], options: Status) -> int:

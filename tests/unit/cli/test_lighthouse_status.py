@@ -116,3 +116,11 @@ def test_a_budget_that_a_file_has_raised_replaces_an_amended_one(command, raised
     ]
     said = command("status run.toml", *marks)
     assert f"The token budget is {raised:,}." in said and "In effect" not in said
+
+
+def test_the_marks_follow_the_islands_that_have_trained_on_the_same_host(command):
+    trace = Trace(Path("outputs/run/island-0"), 0, "job")
+    trace.event("start", method="diloco")
+    trace.close()
+    assert "as its Lighthouse knows it" not in command("status run.toml")
+    assert "The newest model is at island 1." in command("status run.toml", BEHIND, AHEAD)
