@@ -25,6 +25,7 @@ from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.observe.requests import ask, asked
 from torchtitan_diloco.outer import amendments
+from torchtitan_diloco.outer.bootstrap import founder_of
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 from torchtitan_diloco.outer.lineage import have_diverged, tokens_of, turn_of
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, rolled_back
@@ -118,7 +119,7 @@ class OperatedCampaign(Operator, PacedCampaign):
     finishers: The sites that have trained to the end since the run last began or was reopened.
     outdated: The sites whose folders the operator has forgotten to delete before a repetition.
     acknowledged: By id, the requests of which `amend` has reported that the islands have agreed.
-    needs_person: Whether a purge or a late site may have ended a chain that the run needs.
+    needs_person: Whether a purge may have ended a chain that the run needs.
     has_hidden_end: Whether a site of a run with overtakings has finished out of the Lighthouse's reach.
     overtakers: The islands that have gone on without the run's last member.
     is_legacy: Whether the first run has no identity, as if a release before 0.8.0 had begun it.
@@ -278,9 +279,9 @@ class OperatedCampaign(Operator, PacedCampaign):
             # Until the site that reopens a run has told the Lighthouse, the end stands.
             is_unknown = self.reopened_at is not None and not self._has_trained_since(self.reopened_at)
             has_ended = self.finishers or any(self._is_final(each) for each in self.sites)
-            # A site that the finished run never knew cannot tell a repetition from being late.
-            self.needs_person |= not (has_ended or site.took_part)
-            is_excused = is_unknown or self.needs_person or site in self.outdated
+            # A site that the finished run never knew cannot tell a repetition from being late. The run starts without it.
+            is_late = not site.took_part and not self._is_needed_to_begin(site)
+            is_excused = is_unknown or is_late or self.needs_person or site in self.outdated
             assert has_ended or is_excused, f"an old end stops island {number}"
         elif reason != "done":
             return False
@@ -303,6 +304,10 @@ class OperatedCampaign(Operator, PacedCampaign):
                 each for each in self.finishers if _budget_of(each) == highest or not self.purged
             ]
         return True
+
+    def _is_needed_to_begin(self, site):
+        founder = founder_of(self.lighthouse.first_island, site.weights_at)
+        return self.config.found == "wait_all" if founder is None else founder == site.island.id
 
     def _asks_for_more(self, site):
         return bool(self.tokens) and site.tokens > _budget_of(site)
@@ -597,6 +602,9 @@ class OperatedCampaign(Operator, PacedCampaign):
         waiting = asked(finisher.folder / f"island-{finisher.island.id}") if self.purged else {}
         due = {name: request for name, request in self.acknowledged.items() if name not in waiting}
         requests = dict(sorted((adopted | due).items()))
+        raised = _budget_of(finisher) if _budget_of(finisher) != self.tokens else 0
         for key, name in {key: name for name, request in requests.items() for key in request}.items():
+            if key == amendments.TOKENS and name not in adopted and raised > requests[name][key]:
+                continue  # a file's raised budget outlasts the lower one of a lost history
             assert name in adopted, f"the final history lacks the amendment {requests[name]}"
             assert in_effect[key] == requests[name][key], f"an older amendment has replaced {requests[name]}"
