@@ -308,10 +308,11 @@ def test_a_repeated_run_does_not_inherit_the_amendments_of_a_run_without_an_iden
         run.is_legacy = True
         run.begin()
         first = run.sites[0]
+        (first.folder / "island-0").mkdir(parents=True, exist_ok=True)
         run.ask_for(first, {LR_SCALE: 0.5})
         run.run(20_000, lambda: all(site.submitted is None for site in run.sites))
         assert settings_in_effect({}, agreed_in(first.saved_state))[LR_SCALE] == 0.5
         run.begin()
-        run.ask_to_start_again(first)
+        run.ask_to_start_again(run.sites[min(first.weights_at, default=0)])
         run.run(20_000, lambda: all(site.submitted is None for site in run.sites))
         assert settings_in_effect({}, agreed_in(first.saved_state))[LR_SCALE] == 1
