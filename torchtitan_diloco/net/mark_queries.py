@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_diloco.net.run_marks import Mark
+from torchtitan_diloco.outer.budget import Budgets
 
 
 def marks_of_run(marks: Sequence[Mark], began: int) -> list[Mark]:
@@ -37,6 +38,14 @@ def holders_in(marks: Sequence[Mark]) -> set[int]:
 def has_taken_part(marks: Sequence[Mark], island: int) -> bool:
     """Return whether the island has ever had the run's model."""
     return island in holders_in([mark for mark in marks if not mark.is_empty])
+
+
+def override_since(marks: Sequence[Mark], is_new: bool) -> int:
+    """Return the epoch time before which an override file does not count.
+
+    A request to start the run again does not apply to a run that has begun since, as after a request at two sites.
+    """
+    return max((mark.began for mark in marks if is_new), default=0)
 
 
 def standing_end(marks: Sequence[Mark]) -> Mark | None:
@@ -77,6 +86,11 @@ def requests_at(marks: Sequence[Mark], generation: int) -> dict[str, dict[str, A
         for name, request in mark.amendments.items()
     }
     return dict(sorted(found.items()))
+
+
+def budgets_at(marks: Sequence[Mark], generation: int) -> list[Budgets]:
+    """Return the budgets of the histories that ``requests_at`` draws on."""
+    return [mark.budgets for mark in marks if mark.generation >= generation]
 
 
 def at_place(marks: Sequence[Mark], island: int) -> str:

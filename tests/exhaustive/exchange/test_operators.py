@@ -12,6 +12,7 @@ from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.exchange.gloo import marker, membership, overtakings, start_rule, starter
+from torchtitan_diloco.exchange.gloo.place import place_of
 from torchtitan_diloco.net.mark_queries import standing_end
 from torchtitan_diloco.observe import requests
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -63,7 +64,7 @@ def ignore_the_identity(monkeypatch):
 
 
 def ignore_the_place(monkeypatch):
-    monkeypatch.setattr(marker, "require_own_place", lambda *_: None)
+    monkeypatch.setattr(marker, "require_own_place", lambda *_, **__: None)
 
 
 def guess_a_repetition(monkeypatch):
@@ -269,7 +270,7 @@ def test_an_island_moves_only_with_its_folder_or_on_request(run, way):
     reason = run.start_job(moved, 60)
     run.run(100)
     is_refused = reason[0].startswith(
-        f"refused: island.id: island 0 of this run has its model at {large.folder}"
+        f"refused: island.id: island 0 of this run has its model at {place_of(large.folder / 'island-0')}"
     )
     assert is_refused == (way in ("nothing", "an old copy")), reason
 
@@ -300,3 +301,18 @@ def test_a_finished_site_that_has_kept_its_folder_is_refused_by_the_repeated_run
         reason = run.start_job(kept, 1000)
         run.run(200)
         assert reason[0].startswith("refused: job.name: this island's checkpoints belong to an earlier run")
+
+
+def test_a_repeated_run_does_not_inherit_the_amendments_of_a_run_without_an_identity(tmp_path):
+    with campaign(tmp_path, islands=2, tokens=160, kind=OperatedCampaign, overtake=False, actions=()) as run:
+        run.is_legacy = True
+        run.begin()
+        first = run.sites[0]
+        (first.folder / "island-0").mkdir(parents=True, exist_ok=True)
+        run.ask_for(first, {LR_SCALE: 0.5})
+        run.run(20_000, lambda: all(site.submitted is None for site in run.sites))
+        assert settings_in_effect({}, agreed_in(first.saved_state))[LR_SCALE] == 0.5
+        run.begin()
+        run.ask_to_start_again(run.sites[min(first.weights_at, default=0)])
+        run.run(20_000, lambda: all(site.submitted is None for site in run.sites))
+        assert settings_in_effect({}, agreed_in(first.saved_state))[LR_SCALE] == 1

@@ -13,9 +13,11 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Candidate, Decision, Facts, decide
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.mark_queries import (
+    budgets_at,
     holders_in,
     latest_marks,
     marks_of_run,
+    override_since,
     requests_at,
     standing_end,
 )
@@ -23,7 +25,7 @@ from torchtitan_diloco.net.run_marks import Mark
 from torchtitan_diloco.observe.requests import ask_again
 from torchtitan_diloco.outer.bootstrap import founder_of
 from torchtitan_diloco.outer.lineage import Fork, fork_at_takeover
-from torchtitan_diloco.outer.origin import UNKNOWN, Takeover
+from torchtitan_diloco.outer.origin import UNKNOWN, Takeover, is_replaced
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
@@ -108,8 +110,11 @@ class Starter:
 
     def carry_amendments(self, state: OuterState) -> None:
         """Request the amendments that the marks show and ``state`` lacks. Call once the island holds the run's state."""
-        requests = requests_at(self._marks_of(state), state.generation)
-        ask_again(self._hello.folder, requests, state.amendments)
+        # The marks may have been read before the run was repeated.
+        replaces = (state.origin or UNKNOWN).replaces
+        marks = [m for m in self._marks_of(state) if not is_replaced(m.began or 1, m.generation, replaces)]
+        requests = requests_at(marks, state.generation)
+        ask_again(self._hello.folder, requests, state.amendments, budgets_at(marks, state.generation))
 
     def lost_fork(self, state: OuterState) -> Fork | None:
         """Return where ``state`` has left the history with which the run has ended. Marks of 0.8.0 do not show that."""
@@ -141,8 +146,6 @@ class Starter:
         others = [_candidate(p) for p in peers if p.phase in WAITING and p.island != hello.island]
         if self._why_stopped:
             me, *others = (each._replace(reach=0) for each in (me, *others))
-        # A request to start the run again does not apply to a run that has begun since, as after a request at two sites.
-        began = max((mark.began for mark in self._marks or () if me.is_new), default=0)
         facts = Facts(
             me=me,
             origin=state.origin or UNKNOWN,
@@ -161,9 +164,10 @@ class Starter:
             is_overdue=is_overdue or any(p.phase == "due" for p in peers),
             patience_s=self._config.patience_s,
             override=primary.file.override,
-            is_overridden=primary.file.is_overridden(since=began),
+            is_overridden=primary.file.is_overridden(since=override_since(self._marks or (), me.is_new)),
             # Without a budget, a history can reach the last step with fewer tokens than the one that it is to pass.
             may_overtake=bool(self._config.overtake and clock and clock.budget),
+            together=hello.together,
         )
         decision = decide(facts)
         if is_overdue:
