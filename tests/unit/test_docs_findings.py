@@ -43,6 +43,7 @@ def test_the_manual_has_complete_files():
 
 @pytest.mark.parametrize("name", FILES)
 def test_a_complete_file_has_no_warning(name, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(REPO / "examples/team_project")
     monkeypatch.chdir(tmp_path)
     Path("run.toml").write_text(FILES[name])
     found = findings.check(load_config("run.toml").with_model(), WITHOUT_USER_FILES)
