@@ -161,10 +161,13 @@ class Chain:
         except client.Refused as refused:
             if not SUBMIT_LIMIT.search(str(refused)):
                 raise
-            if is_alone or not next_script(self._logs, last):
+            if is_alone or not (old := next_script(self._logs, last)):
                 return str(refused)
         with self._room_of(last):  # it waits for another job, so it has no place to lose
-            return self._require_startable()
+            doubt = self._require_startable()
+        if doubt:
+            self._submit_again(last, old)
+        return doubt
 
     def _require_startable(self) -> str:
         why = trial.reason_to_wait(self._script)
@@ -192,9 +195,15 @@ class Chain:
         self._say(f"cancelled job {job.number} to make room, because Slurm takes no more jobs")
         try:
             yield
-        except UserError:
-            self._say(f"job {client.submit(old)} takes the place of job {job.number}")
+        except BaseException:  # also Ctrl-C
+            self._submit_again(job, old)
             raise
+
+    def _submit_again(self, cancelled: Queued, script: str) -> None:
+        try:
+            self._say(f"job {client.submit(script)} takes the place of job {cancelled.number}")
+        except UserError as error:
+            self._warn(f"no job takes the place of job {cancelled.number}, so the chain is shorter: {error}")
 
     def _is_ending(self, job: Queued, poll: int) -> bool:
         # A completing job may have requeued itself. Without slurm.requeue, it could not run beside a new one.

@@ -3,6 +3,7 @@
 import re
 import shutil
 import subprocess
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import Mock
@@ -10,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.slurm import chain, client, nodes, stopping
+from torchtitan_diloco.slurm import chain, client, nodes, stopping, trial
 
 RUN = """
 model.name = "llama3"
@@ -357,9 +358,19 @@ def test_options_that_only_have_to_wait_are_applied(slurm, verdict):
     assert list(slurm.jobs) == [4, 5, 6]
 
 
-def test_a_full_queue_gets_its_last_job_back_after_a_bad_edit(slurm):
+def test_a_full_queue_gets_its_last_job_back_after_ctrl_c(slurm, monkeypatch):
     slurm.limit = 3
-    slurm.verdict = "PartitionNodeLimit"
+    slurm.verdict = "None"
+    monkeypatch.setattr(trial, "time", Mock(sleep=Mock(side_effect=KeyboardInterrupt)))
+    with suppress(KeyboardInterrupt):
+        dispatch(["slurm", "submit", "run.toml", "--site=bare", "--slurm.nodes=2"])
+    assert list(slurm.jobs) == [1, 2, 4] and slurm.jobs[4].script == slurm.jobs[1].script
+
+
+@pytest.mark.parametrize("verdict", ["PartitionNodeLimit", "PartitionDown", "PartitionInactive"])
+def test_a_full_queue_gets_its_last_job_back_after_a_bad_edit(slurm, verdict):
+    slurm.limit = 3
+    slurm.verdict = verdict
     edit(*TWO_NODES)
     assert "job 4 takes the place of job 3" in slurm.submit(code=2)
     assert list(slurm.jobs) == [1, 2, 4] and slurm.jobs[4].script == slurm.jobs[1].script
