@@ -280,9 +280,14 @@ def of_run(command: Status | Drain | Cancel) -> None:
     if command.island not in (None, *jobs):
         known = ", ".join(map(str, sorted(jobs)))
         raise UserError(f"--island {command.island}: this run has only islands {known} here")
-    for island in sorted(jobs):
-        if command.island in (None, island):
-            of_island(command, folder, island, jobs[island])
+    chosen = [island for island in sorted(jobs) if command.island in (None, island)]
+    if elsewhere and not isinstance(command, Status) and not any(jobs[island] for island in chosen):
+        raise UserError(
+            f"RUN {command.run}: nothing was stopped, because {folder} has no such jobs; give a run folder "
+            f"that has, such as {elsewhere[0]}"
+        )
+    for island in chosen:
+        of_island(command, folder, island, jobs[island])
 
 
 def islands_of(run: Path) -> dict[int, list[client.Queued]]:

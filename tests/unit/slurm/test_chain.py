@@ -477,3 +477,11 @@ def test_another_range_of_nodes_replaces_the_jobs(slurm):
     slurm.submit(*backfill, "--slurm.nodes=2")
     slurm.submit(*backfill, "--slurm.nodes=3")
     assert list(slurm.jobs) == [7, 8, 9] and slurm.updates == []
+
+
+@pytest.mark.parametrize("command, code", [("cancel", 2), ("drain", 2), ("status", 0)])
+def test_stopping_fails_if_all_jobs_belong_to_another_folder(slurm, monkeypatch, capsys, command, code):
+    (Path("old") / FOLDER).mkdir(parents=True)
+    monkeypatch.chdir("old")
+    assert dispatch(["slurm", command, "../run.toml"]) == code and list(slurm.jobs) == [1, 2, 3]
+    assert ("nothing was stopped" in capsys.readouterr().err) == bool(code)
