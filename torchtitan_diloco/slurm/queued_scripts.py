@@ -79,8 +79,12 @@ def updates(old: str, new: str) -> list[str] | None:
     # A short option may override the long one that has changed.
     if not can_take(old, new, but=UPDATABLE) or any(name.startswith(_SHORT_FORMS) for name in wanted):
         return None
+    changed = changed_keys(options(old), wanted)
+    # The job would keep the default walltime of its old partition or QOS.
+    if "--time" not in wanted and {"--partition", "--qos"}.intersection(changed):
+        return None
     fields = []
-    for name in changed_keys(options(old), wanted):
+    for name in changed:
         value = wanted.get(name, [_WHEN_ABSENT.get(name, "")])[-1]
         if not _PLAIN_VALUE.fullmatch(value):
             return None

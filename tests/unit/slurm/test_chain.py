@@ -309,7 +309,6 @@ def test_a_deleted_run_folder_is_created_again(slurm, capsys, options):
     "option, fields",
     [
         ("--slurm.nodes=2", "NumNodes=2-2 NumTasks=2 NumCPUs=2"),
-        ("--slurm.partition=long", "Partition=long"),
         ("--slurm.account=next", "Account=next"),
         ("--slurm.directives=--reservation=ours", "ReservationName=ours"),
     ],
@@ -485,3 +484,11 @@ def test_stopping_fails_if_all_jobs_belong_to_another_folder(slurm, monkeypatch,
     monkeypatch.chdir("old")
     assert dispatch(["slurm", command, "../run.toml"]) == code and list(slurm.jobs) == [1, 2, 3]
     assert ("nothing was stopped" in capsys.readouterr().err) == bool(code)
+
+
+@pytest.mark.parametrize("key, field", [("partition", "Partition"), ("qos", "QOS")])
+def test_another_queue_is_set_in_place_only_with_a_walltime(slurm, key, field):
+    slurm.submit(f"--slurm.{key}=short")
+    assert list(slurm.jobs) == [4, 5, 6] and slurm.updates == []
+    slurm.submit(f"--slurm.{key}=long", "--slurm.time=1:00:00")
+    assert list(slurm.jobs) == [4, 5, 6] and f"{field}=long" in slurm.updates[0]
