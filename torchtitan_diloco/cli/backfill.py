@@ -49,6 +49,9 @@ def with_time_min(job: Job, run: RunConfig, file: Path, note: Callable[[str], No
 
 
 def _predicted_s(job: Job, run: RunConfig, file: Path) -> float:
+    # A scenario has only the islands that begin the run, and this one may join later.
+    count = max(run.semi_sync.num_islands, job.config.island.id + 1)
+    run = replace(run, semi_sync=replace(run.semi_sync, num_islands=count))
     try:
         scenario = build_scenario(
             with_cooldown(run), [parse_link(ASSUMED_WAN)], near=file, site=job.profile.name
