@@ -265,11 +265,12 @@ def of_run(command: Status | Drain | Cancel) -> None:
         )
     places = (here, Path("outputs") / command.run)
     folder = next((place for place in places if any(place.glob("island-*"))), places[0])
-    jobs = islands_of(folder)
-    elsewhere = [each / here for each in finding.other_folders(here, given)] if given.is_file() else []
+    jobs = islands_of(folder, command.island)
+    submitted_in = finding.other_folders(here, given, command.island) if given.is_file() else []
+    elsewhere = [each / here for each in submitted_in]
     if not jobs and len(elsewhere) == 1:
         folder = elsewhere.pop()
-        jobs = islands_of(folder)
+        jobs = islands_of(folder, command.island)
         print(f"the run is in {folder}")
     for other in elsewhere:  # these may be independent runs of the same file
         warn(f"{other} has jobs of this run too; give that folder to reach them")
@@ -290,9 +291,10 @@ def of_run(command: Status | Drain | Cancel) -> None:
         of_island(command, folder, island, jobs[island])
 
 
-def islands_of(run: Path) -> dict[int, list[client.Queued]]:
-    """Return the jobs of each island that has a job or a folder."""
-    return {island: [] for island, _ in by_island(run)} | finding.by_island(run, finding.jobs_near(run))
+def islands_of(run: Path, chosen: int | None) -> dict[int, list[client.Queued]]:
+    """Return the jobs of each island that has a job or a folder, on the clusters of the ``chosen`` island or of all."""
+    jobs = finding.jobs_near(run, chosen)
+    return {island: [] for island, _ in by_island(run)} | finding.by_island(run, jobs)
 
 
 def of_island(

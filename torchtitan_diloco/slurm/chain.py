@@ -90,9 +90,9 @@ class Chain:
     def require_only_chain(self, file: Path) -> None:
         """Refuse a second chain if the island has one that was submitted from another folder. ``file`` is the run's."""
         island = self._job.config.island.id
-        for folder in other_folders(self._run, file, self._script):
+        for folder in other_folders(self._run, file, island, self._script):
             theirs = folder / self._run
-            if not (jobs := by_island(theirs, jobs_near(theirs, self._cluster)).get(island)):
+            if not (jobs := by_island(theirs, jobs_near(theirs, island, self._cluster)).get(island)):
                 continue
             found = f"{self.title} has jobs ({_numbers(jobs)}) that were submitted in {folder}, and train in {theirs}"
             drain = f"`slurm drain {shlex.quote(str(theirs))} --island {island}`"
@@ -142,7 +142,8 @@ class Chain:
             self._say(f"{self.title} has jobs already ({_numbers(jobs)}); nothing was submitted")
 
     def _all_jobs(self) -> list[Queued]:
-        return [queued for queued in jobs_near(self._run, self._cluster) if queued.name == self._job.name]
+        near = jobs_near(self._run, self._job.config.island.id, self._cluster)
+        return [queued for queued in near if queued.name == self._job.name]
 
     def _try_new_options(self, jobs: Sequence[Queued]) -> str:
         """Raise UserError if pending jobs would get options with which none can start. Return why that is unknown, or ""."""

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.job import job_name
@@ -18,10 +19,22 @@ _FILE = re.compile(r"^# Island \d+ of .*?, from (.*)\. By hand:$", re.MULTILINE)
 _FOLDER = re.compile(r"^folder=(.+)", re.MULTILINE)
 
 
-def jobs_near(run: Path, cluster: str = "") -> list[Queued]:
-    """Return the user's jobs on the default cluster, on ``cluster``, and on those that the run's islands have noted."""
-    noted = [name for file in run.glob(f"island-*/{CLUSTERS}") for name in read_text(file).split()]
-    found = [job for name in dict.fromkeys(["", cluster, *noted]) for job in client.queued(name)]
+def jobs_near(run: Path, island: int | None, cluster: str = "") -> list[Queued]:
+    """Return the user's jobs on the default cluster, on ``cluster``, and on those that ``island`` has noted.
+
+    An ``island`` of None stands for all of the run's islands. Raises UserError if a cluster does not answer.
+    """
+    files = run.glob(f"island-{'*' if island is None else island}/{CLUSTERS}")
+    noted = {name: file for file in files for name in read_text(file).split() if name != cluster}
+    found = [job for name in dict.fromkeys(["", cluster]) for job in client.queued(name)]
+    for name, file in noted.items():
+        try:
+            found += client.queued(name)
+        except UserError as error:
+            raise UserError(
+                f"{file} names the cluster {name}, whose jobs cannot be listed ({error}); if the island has no "
+                "jobs there, delete that line"
+            ) from None
     # One of the names may be that of the default cluster.
     return list({(job.number, job.name): job for job in found}.values())
 
@@ -44,7 +57,7 @@ def by_island(run: Path, jobs: Iterable[Queued]) -> dict[int, list[Queued]]:
     return found
 
 
-def other_folders(run: Path, file: Path, script: str = "") -> list[Path]:
+def other_folders(run: Path, file: Path, island: int | None, script: str = "") -> list[Path]:
     """Return the other working directories from which this run has jobs in the queue.
 
     A relative ``job.dump_folder`` gives the run another folder and another job name in each of them. Two projects may
@@ -53,9 +66,10 @@ def other_folders(run: Path, file: Path, script: str = "") -> list[Path]:
 
     Args:
         run: The run folder as it is written.
+        island: As for `jobs_near`.
     """
     own = job_name(run, "")
-    last_jobs = {job.name: job for job in jobs_near(run, client.cluster_of(script))}
+    last_jobs = {job.name: job for job in jobs_near(run, island, client.cluster_of(script))}
     beside = file.absolute().parent
     found = []
     for name, job in last_jobs.items():

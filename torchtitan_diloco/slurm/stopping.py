@@ -34,7 +34,7 @@ def stop_island(
         stopped.update(job.number for job in running)
         cancelled.update(job.number for job in waiting)
         time.sleep(POLL_S if poll else 0)
-        jobs = by_island(run, jobs_near(run)).get(island, [])
+        jobs = by_island(run, jobs_near(run, island)).get(island, [])
         left = [
             job for job in jobs if job.state == "PENDING" or (job.is_running and job.number not in stopped)
         ]

@@ -492,3 +492,19 @@ def test_another_queue_is_set_in_place_only_with_a_walltime(slurm, key, field):
     assert list(slurm.jobs) == [4, 5, 6] and slurm.updates == []
     slurm.submit(f"--slurm.{key}=long", "--slurm.time=1:00:00")
     assert list(slurm.jobs) == [4, 5, 6] and f"{field}=long" in slurm.updates[0]
+
+
+def test_a_cluster_that_is_gone_concerns_only_the_island_that_noted_it(slurm, capsys):
+    def squeue(words, given):
+        if "--clusters=gone" in words:
+            raise client.Refused("squeue failed: No cluster 'gone' known by database.")
+        return Slurm.squeue(slurm, words, given)
+
+    slurm.squeue = squeue
+    note = Path("outputs/run/island-1/clusters")
+    note.parent.mkdir()
+    note.write_text("gone\n")
+    slurm.submit()
+    assert dispatch(["slurm", "status", "run.toml"]) == 2
+    assert f"{note} names the cluster gone" in capsys.readouterr().err
+    assert dispatch(["slurm", "cancel", "run.toml", "--island=0"]) == 0 and not slurm.jobs
