@@ -33,9 +33,8 @@ _DEFAULTS = ("SQUEUE_", "SCANCEL_", "SCONTROL_")
 _SUBJECTS = {
     "timelimit": "time",
     **dict.fromkeys(("mem-per-node", "mem-per-cpu", "mem-per-gpu"), "mem"),
-    **dict.fromkeys(("gres", "gpus-per-node", "gpus-per-socket", "gpus-per-task"), "gpus"),
+    **dict.fromkeys(("gpus-per-node", "gpus-per-socket", "gpus-per-task"), "gpus"),
     "cpus-per-gpu": "cpus-per-task",
-    "error": "output",
 }
 
 
@@ -175,15 +174,16 @@ def for_script(script: str, environment: Mapping[str, str] = os.environ) -> dict
 
     Inside a job, also drop that job's SLURM_* variables, because srun rejects some combinations of them.
     """
-    written = re.findall(r"^#SBATCH --([a-z-]+)", script, re.MULTILINE)
-    given = {_subject(option) for option in written} | {"wait", "array-inx"}
+    given = {"wait", "array-inx"}
+    for option, value in re.findall(r"^#SBATCH --([a-z-]+)(.*)", script, re.MULTILINE):
+        given |= _subjects(option, value)
     if _CLUSTERS.search(script):
         given.add("clusters")
 
     def counts(name: str) -> bool:
         kind, _, rest = name.partition("_")
         if kind == "SBATCH" or name == "SLURM_CLUSTERS":
-            return _subject(rest.lower().replace("_", "-")) not in given
+            return given.isdisjoint(_subjects(rest.lower().replace("_", "-"), environment[name]))
         return kind != "SLURM" or "SLURM_JOB_ID" not in environment or rest == "CONF"
 
     return {name: value for name, value in environment.items() if counts(name)}
@@ -195,10 +195,12 @@ def without_defaults(environment: Mapping[str, str] = os.environ) -> dict[str, s
     return kept | {"SLURM_TIME_FORMAT": "standard"}
 
 
-def _subject(option: str) -> str:
-    """Return one name for the options and variables of sbatch that set the same thing, or exclude each other."""
+def _subjects(option: str, value: str) -> set[str]:
+    """Name what an option or a variable of sbatch sets. Those that override or exclude each other share a name."""
     option = option.removeprefix("no-")
-    return _SUBJECTS.get(option, option)
+    if option == "gres" and re.search(r"\bgpu\b", value):
+        return {"gres", "gpus"}
+    return {_SUBJECTS.get(option, option)}
 
 
 def _on(cluster: str) -> list[str]:

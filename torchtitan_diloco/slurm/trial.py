@@ -30,7 +30,12 @@ def reason_to_wait(script: str) -> str:
 
     Raises UserError, or `client.Refused` if Slurm does not accept the job.
     """
-    lines = ["#!/bin/bash", "#SBATCH --job-name=diloco-trial", "#SBATCH --output=/dev/null"]
+    lines = [
+        "#!/bin/bash",
+        "#SBATCH --job-name=diloco-trial",
+        "#SBATCH --output=/dev/null",
+        "#SBATCH --error=/dev/null",
+    ]
     for name, values in options(script).items():
         if name not in (*_HIDES_THE_REASON, *_OF_THE_CHAIN):
             lines += [f"#SBATCH {name}{value}" for value in values]

@@ -508,3 +508,19 @@ def test_a_cluster_that_is_gone_concerns_only_the_island_that_noted_it(slurm, ca
     assert dispatch(["slurm", "status", "run.toml"]) == 2
     assert f"{note} names the cluster gone" in capsys.readouterr().err
     assert dispatch(["slurm", "cancel", "run.toml", "--island=0"]) == 0 and not slurm.jobs
+
+
+@pytest.mark.parametrize(
+    "option, variable, applies",
+    [
+        ("--gpus-per-node=4", "SBATCH_GRES=lscratch:100", True),
+        ("--gpus-per-node=4", "SBATCH_GRES=lscratch:100,gpu:1", False),
+        ("--gres=gpu:4", "SBATCH_GRES=lscratch:100", False),
+        ("--gres=gpu:4", "SBATCH_GPUS_PER_NODE=1", False),
+        ("--gres=lscratch:100", "SBATCH_GPUS_PER_NODE=1", True),
+        ("--output=/dev/null", "SBATCH_ERROR=errors.log", True),
+    ],
+)
+def test_a_variable_of_sbatch_applies_unless_it_conflicts_with_the_script(option, variable, applies):
+    name, value = variable.split("=")
+    assert (name in client.for_script(f"#SBATCH {option}\n", {name: value})) == applies
