@@ -159,8 +159,9 @@ def cancel_pending(jobs: Iterable[Queued]) -> None:
 
 
 def signal_script(jobs: Iterable[Queued], signal: str) -> None:
-    """Send a signal to the batch scripts alone."""
-    _scancel(jobs, ["--batch", f"--signal={signal}"], lambda job: job.state == "RUNNING")
+    """Send a signal to the batch scripts alone. A job that Slurm is still preparing has none, which is no error."""
+    has_script = ("RUNNING", "SUSPENDED", "STOPPED")
+    _scancel(jobs, ["--batch", f"--signal={signal}"], lambda job: job.state in has_script)
 
 
 def cluster_of(script: str, environment: Mapping[str, str] = os.environ) -> str:

@@ -524,3 +524,10 @@ def test_a_cluster_that_is_gone_concerns_only_the_island_that_noted_it(slurm, ca
 def test_a_variable_of_sbatch_applies_unless_it_conflicts_with_the_script(option, variable, applies):
     name, value = variable.split("=")
     assert (name in client.for_script(f"#SBATCH {option}\n", {name: value})) == applies
+
+
+@pytest.mark.parametrize("state, code", [("SUSPENDED", 2), ("CONFIGURING", 0)])
+def test_drain_fails_if_a_job_that_has_started_misses_the_signal(slurm, state, code):
+    slurm.jobs = {1: Entry(slurm.jobs[1].script, state)}
+    slurm.scancel = Mock(side_effect=client.Refused("scancel failed: Job is suspended"))
+    assert dispatch(["slurm", "drain", "run.toml"]) == code
