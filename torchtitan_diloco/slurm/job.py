@@ -108,6 +108,14 @@ class Job:
                 ),
                 sure("requeue"),
             )
+        if self.wanted.backfill and self.site.requeue is False:
+            yield (
+                Finding(
+                    f"slurm.backfill: jobs cannot requeue themselves on {name}, so each short start uses up a job",
+                    "submit a longer --chain, or raise slurm.time_min",
+                ),
+                False,
+            )
         if self.site.queues and not self._named():
             yield (
                 Finding(

@@ -90,3 +90,10 @@ def test_an_island_that_joins_later_has_a_shortest_job_too(submit, capsys):
     assert dispatch(plan) == 0
     island = json.loads(capsys.readouterr().out)["islands"][1]
     assert int(submit()["--time-min"]) == math.ceil(island["shortest_job_s"] / 60)
+
+
+@pytest.mark.parametrize("requeue", ["true", "false"])
+def test_a_site_without_requeueing_gets_a_warning(submit, capsys, requeue):
+    Path("sites/bare.toml").write_text(f'gpu = "H100"\nrequeue = {requeue}\n')
+    assert dispatch(["slurm", "submit", "run.toml", "--site=bare", "--island=1", "--dry-run"]) == 0
+    assert ("each short start uses up a job" in capsys.readouterr().err) == (requeue == "false")
