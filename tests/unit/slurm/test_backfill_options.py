@@ -84,10 +84,11 @@ def test_an_unknown_gpu_needs_a_time_min(submit):
 
 def test_an_island_that_joins_later_has_a_shortest_job_too(submit, capsys):
     joins = RUN.replace('"diloco", num_islands = 2', '"decoupled", num_islands = 1')
-    joins = joins.replace("nodes = 8, ", "") + "islands = [{ id = 0, nodes = 8 }, { id = 1, nodes = 8 }]\n"
+    joins += 'job.edition = 2\ntraining.tokens = "20B"\ndata.sources = [{ path = "data/kjv" }]\n'
+    joins += "islands = [{ id = 0 }, { id = 1 }]\n"
     Path("run.toml").write_text(joins)
-    plan = ["plan", "run.toml", "--site=bare", f"--wan={ASSUMED_WAN}", "--semi_sync.num_islands=2", "--json"]
-    assert dispatch(plan) == 0
+    Path("both.toml").write_text(joins.replace("num_islands = 1", "num_islands = 2"))
+    assert dispatch(["plan", "both.toml", "--site=bare", f"--wan={ASSUMED_WAN}", "--json"]) == 0
     island = json.loads(capsys.readouterr().out)["islands"][1]
     assert int(submit()["--time-min"]) == math.ceil(island["shortest_job_s"] / 60)
 
