@@ -16,15 +16,17 @@ from torchtitan_diloco.errors import UserError
 logger = logging.getLogger(__name__)
 
 
-def advertised(setting: str, lighthouse: str) -> str:
+def advertised(setting: str, lighthouse: str, *, negotiates_family: bool = False) -> str:
     """Resolve ``island.advertise`` to an address.
 
     The setting is an address, an interface name, or empty for the local address that routes to the Lighthouse.
+    That address has the family that the system prefers. If the caller ``negotiates_family`` with `in_shared_family`, it
+    is IPv4, which the other sites most likely have too, unless only NAT leads from that address to the Internet.
 
     Raises UserError if it is none of these, or is a loopback address while the Lighthouse is remote.
     """
     if not setting:
-        return route_to(lighthouse)
+        return _ipv4_unless_behind_nat(lighthouse) if negotiates_family else route_to(lighthouse)
     if setting[0] in "^=!" or "," in setting:
         raise UserError(
             f"island.advertise = {setting}: NCCL's syntax for choosing among interfaces is not supported; name one "
@@ -82,8 +84,8 @@ def split_address(address: str) -> SplitResult:
 def route_to(address: str, like: str = "") -> str:
     """Return the local address from which ``address`` (a URL) is reached; no packet is sent. Raises UserError.
 
-    Where IPv4 and IPv6 both reach it, the result has the family of the host ``like``. Without one it is IPv4, which the
-    other sites most likely have too, unless only NAT leads from that address to the Internet.
+    Where IPv4 and IPv6 both reach it, the result has the family of the host ``like``. Without one it has the family
+    that the system prefers.
     """
     parts = split_address(address)
     if not parts.hostname or not parts.port:
@@ -94,12 +96,22 @@ def route_to(address: str, like: str = "") -> str:
         raise UserError(
             f"lighthouse.address = {address}: {parts.hostname} cannot be reached ({error})"
         ) from error
-    family = socket.AF_INET6 if ":" in like else socket.AF_INET
-    with suppress(OSError):
-        local = _local_towards(parts.hostname, parts.port, family)
-        if like or _is_global(local) or not _is_global(_resolved(parts.hostname, family)):
-            return local
+    if like:
+        with suppress(OSError):
+            return _local_towards(
+                parts.hostname, parts.port, socket.AF_INET6 if ":" in like else socket.AF_INET
+            )
     return first
+
+
+def _ipv4_unless_behind_nat(lighthouse: str) -> str:
+    local = route_to(lighthouse, like="0.0.0.0")
+    with suppress(OSError):
+        if _is_global(local) or not _is_global(
+            _resolved(split_address(lighthouse).hostname or "", socket.AF_INET)
+        ):
+            return local
+    return route_to(lighthouse)
 
 
 def families(host: str) -> set[socket.AddressFamily]:

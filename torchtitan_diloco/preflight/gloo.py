@@ -60,7 +60,9 @@ def _islands(config: RunConfig, run: RunConfig, until: float) -> list[Row]:
     """Run the checks between islands. Raises UserError if this island has no address or cannot bind it."""
     began = time.monotonic()
     peers = peers_of(run, config.island.id)
-    host = advertised(config.island.advertise, config.lighthouse.address)
+    traits = config.semi_sync.traits
+    negotiates = not (traits.per_step or traits.gossip)
+    host = advertised(config.island.advertise, config.lighthouse.address, negotiates_family=negotiates)
     listener = ProbeListener(host, config.island.port, config.job.name, config.island.id)
     listener.dials_until = until - AFTER_S
     try:
