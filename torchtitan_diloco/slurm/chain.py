@@ -23,6 +23,7 @@ from torchtitan_diloco.slurm.queued_scripts import (
     can_take,
     changes,
     forget_others,
+    has_same_command_line,
     joins_same_run,
     latest_script,
     leave_newer,
@@ -97,12 +98,12 @@ class Chain:
             found = f"{self.title} has jobs ({_numbers(jobs)}) that were submitted in {folder}, and train in {theirs}"
             drain = f"`slurm drain {shlex.quote(str(theirs))} --island {island}`"
             # Earlier releases let one file serve two independent runs, and both must be able to go on.
-            is_independent = read_state(self.folder) and not joins_same_run(
-                client.script_of(jobs[-1]), self._script
-            )
-            if is_independent:
+            their_script = next_script(theirs / self.folder.name / "logs", jobs[-1])
+            has_trained = read_state(self.folder) is not None
+            if has_trained and not joins_same_run(their_script, self._script):
                 continue
-            if not self.jobs():
+            may_be_independent = has_trained and not has_same_command_line(their_script, self._script)
+            if not (may_be_independent or self.jobs()):
                 raise UserError(
                     f"{found}; submit in that folder, or end them with {drain}, or give a second run another job.name"
                 )

@@ -6,12 +6,16 @@ Slurm cannot change a job's script. So a job looks for a newer one in ``logs/JOB
 """
 
 import re
+import shlex
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.parsing.toml_changes import changed_keys, written_values
+from torchtitan_diloco.config.parsing.overrides import parse_overrides
+from torchtitan_diloco.config.parsing.toml_changes import changed_keys, dotted, written_values
+from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
+from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.slurm import client
 
@@ -52,7 +56,7 @@ _WHEN_ABSENT = {"--exclude": "=", "--nice": "=0", "--time-min": "=0"}
 _SHORT_FORMS = ("-A", "-C", "-x", "-N", "-p", "-q", "-t")
 _PLAIN_VALUE = re.compile(r"""=[^\s'"#/\\]*""")
 """A value that sbatch takes as it is written."""
-_RENDEZVOUS = ("transport.urls", "lighthouse.address")
+_RENDEZVOUS = ("transport.urls", "transport.dir", "lighthouse.address")
 _OPTION = re.compile(r"^#SBATCH ([^=\s]+)(.*)", re.MULTILINE)
 _OVERRIDES = re.compile(r"^settings=.*", re.MULTILINE)
 _RUN_FILE = re.compile(r"""^cat >"\$config" <<'(\w+)'[^\n]*\n(.*?)\n\1$""", re.MULTILINE | re.DOTALL)
@@ -98,9 +102,31 @@ def updates(old: str, new: str) -> list[str] | None:
 
 
 def joins_same_run(one: str, other: str) -> bool:
-    """Return whether two scripts have the same command line, and name the same hub or Lighthouse."""
-    places = [[_settings(script).get(key) for key in _RENDEZVOUS] for script in (one, other)]
-    return any(places[0]) and places[0] == places[1] and _OVERRIDES.findall(one) == _OVERRIDES.findall(other)
+    """Return whether the islands of two scripts, submitted in different folders, use the same hub or Lighthouse."""
+    places = _rendezvous(one)
+    return any(places) and places == _rendezvous(other)
+
+
+def has_same_command_line(one: str, other: str) -> bool:
+    return _OVERRIDES.findall(one) == _OVERRIDES.findall(other)
+
+
+def _rendezvous(script: str) -> list[Any]:
+    """Return where a script's island meets the others, by the file, the island's table and the command line."""
+    values = _settings(script)
+    for table in values.get("islands", ()):
+        if f"\nisland={table.get('id')}\n" in script:
+            values |= dotted(table)
+    with suppress(ValueError, WrongValue, IndexError):
+        words = shlex.split(_OVERRIDES.findall(script)[0].removeprefix("settings=(").removesuffix(")"))
+        for given in parse_overrides(words):
+            if given.key in (*_RENDEZVOUS, "semi_sync.method"):
+                values[given.key] = parse_text(keys()[given.key], given.text)
+    if values.get("semi_sync.method") == "none":
+        return []
+    if not str(values.get("transport.dir")).startswith(("/", "~", "$")):  # each folder has its own
+        values.pop("transport.dir", None)
+    return [values.get(key) or None for key in _RENDEZVOUS]
 
 
 def spares_successors(logs: Path, job: client.Queued) -> bool:
@@ -130,7 +156,7 @@ def forget_others(logs: Path, jobs: Iterable[client.Queued]) -> None:
 def changes(old: str, new: str) -> list[str]:
     """Name the sbatch options and the keys of the run's file that differ between two scripts."""
     found = changed_keys(options(old), options(new)) + changed_keys(_settings(old), _settings(new))
-    if _OVERRIDES.findall(old) != _OVERRIDES.findall(new):
+    if not has_same_command_line(old, new):
         found.append(COMMAND_LINE)
     return found or ["the job script"] * (old != new)
 

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.slurm import chain, client, nodes, stopping, trial
+from torchtitan_diloco.slurm import chain, client, nodes, queued_scripts, stopping, trial
 
 RUN = """
 model.name = "llama3"
@@ -531,3 +531,36 @@ def test_drain_fails_if_a_job_that_has_started_misses_the_signal(slurm, state, c
     slurm.jobs = {1: Entry(slurm.jobs[1].script, state)}
     slurm.scancel = Mock(side_effect=client.Refused("scancel failed: Job is suspended"))
     assert dispatch(["slurm", "drain", "run.toml"]) == code
+
+
+@pytest.mark.parametrize(
+    "setting, warns",
+    [
+        ("--slurm.tries=4", True),
+        ("--transport.urls=https://hub.test:1", True),
+        ("--transport.urls=https://hub.test:2", False),
+    ],
+)
+def test_a_second_chain_on_the_same_hub_is_reported_whatever_its_command_line(
+    slurm, monkeypatch, capsys, setting, warns
+):
+    (other := Path("other") / FOLDER).mkdir(parents=True)
+    (other / "state.json").write_text('{"state": "resume", "step": 5}')
+    monkeypatch.chdir("other")
+    assert dispatch(["slurm", "submit", "../run.toml", "--site=bare", setting]) == 0
+    assert ("an island needs one chain" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize(
+    "file, is_same",
+    [
+        ('transport.dir = "/spool"', True),
+        ('transport.dir = "spool"', False),
+        ('islands = [{ id = 0, lighthouse.address = "a:1" }]', True),
+        ('islands = [{ id = 1, lighthouse.address = "a:1" }]', False),
+        ('lighthouse.address = "a:1"\nsemi_sync.method = "none"', False),
+    ],
+)
+def test_two_folders_share_a_run_only_through_a_place_that_the_island_uses(file, is_same):
+    script = f"#!/bin/bash\nisland=0\nsettings=()\ncat >\"$config\" <<'END'\n{file}\nEND\n"
+    assert queued_scripts.joins_same_run(script, script) == is_same
