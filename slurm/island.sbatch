@@ -170,7 +170,7 @@ launch() {
     [[ -z $warned && ! -e $folder/stop ]] || { log "asked to stop before the launch"; return; }
     launched=1
     unset DILOCO_JOBS_LEFT
-    if [ -z "$requeue" ] && find_successors; then export DILOCO_JOBS_LEFT=${#successors[@]}; fi
+    if [ -z "$requeue${starts_again:-}" ] && find_successors; then export DILOCO_JOBS_LEFT=${#successors[@]}; fi
     printf -v list %s, "$@"
     exec_step $# "${list%,}" bash -O lastpipe -c "$node_functions; run_node \"\$@\"" node "${trainer[@]}" &
     wait_for $! signal_srun

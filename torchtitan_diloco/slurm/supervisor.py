@@ -18,7 +18,7 @@ from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import STARTS, WAITED, Progress, read_progress, record
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, EXTENDED
 from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
-from torchtitan_diloco.slurm.short_jobs import has_time_left
+from torchtitan_diloco.slurm.short_jobs import has_time_left, is_last_start
 
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""
@@ -392,6 +392,14 @@ class Supervisor:
         facts = self._facts
         return bool(facts.time_s and self._state.end) and self._walltime_s + facts.time_min_s <= facts.time_s
 
+    def _starts_again(self) -> bool:
+        """Return whether this is a short start that will requeue itself at its limit."""
+        facts = self._facts
+        limits = {"time_s": facts.time_s, "time_min_s": facts.time_min_s}
+        return self._is_short() and not is_last_start(
+            self._folder / "logs", facts.job, spent_s=self._walltime_s, **limits
+        )
+
     def _end_at_limit(self, code: int, reason: str = "") -> None:
         """End a job whose time is up. A short one requeues itself, so that it does not use up the chain."""
         facts = self._facts
@@ -472,6 +480,7 @@ class Supervisor:
             restore_cache="yes" if restore_cache else "",
             launches=state.launches,
             start_up_s=state.start_up_s,
+            starts_again="yes" if self._starts_again() else "",
         )
         state.launches += 1
         self._do("launch", *state.healthy[:size])

@@ -436,6 +436,12 @@ def test_a_short_job_requeues_itself_until_it_has_had_its_time() -> None:
     assert not any("give_up" in end or "cancel_successors" in end for end in ends)
 
 
+def test_the_script_learns_at_the_launch_whether_a_short_job_will_start_again() -> None:
+    jobs = [in_gap(gap_s=7 * HOUR).end("resume", saved=step) for step in (1, 2, 3, 4)]
+    assert [job.environment["starts_again"] for job in jobs] == ["yes", "yes", "yes", ""]
+    assert in_gap(gap_s=DAY).environment["starts_again"] == ""
+
+
 def test_a_job_that_got_its_whole_time_makes_way_for_the_next() -> None:
     assert "requeue_job" not in in_gap(gap_s=DAY - 600).end("resume", saved=1).answer
 
