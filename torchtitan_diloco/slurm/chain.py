@@ -4,7 +4,7 @@ import re
 import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from torchtitan_diloco.config.folders import run_folder
@@ -347,9 +347,19 @@ class Chain:
         return first.number
 
     def _cancel(self, jobs: Sequence[Queued]) -> None:
-        if jobs:
-            client.cancel_pending(jobs)
-            self._say(f"cancelled {_named(jobs)}, which Slurm cannot update")
+        if not jobs:
+            return
+        client.cancel_pending(jobs)
+        running: set[int] = set()
+        with suppress(UserError):  # the rest of the chain must still be submitted
+            running = {job.number for job in self._all_jobs() if job.is_running}
+        if cancelled := [job for job in jobs if job.number not in running]:
+            self._say(f"cancelled {_named(cancelled)}, which Slurm cannot update")
+        if started := [job for job in jobs if job.number in running]:
+            self._warn(
+                f"{_named(started)} started meanwhile, with the old settings; to change that now, run `slurm drain` "
+                "and submit again"
+            )
 
 
 def _numbers(jobs: Sequence[Queued]) -> str:

@@ -81,12 +81,15 @@ def submit(script: str, *options: str) -> int:
 
 
 def submit_visible(script: str, *options: str) -> Queued:
-    """Submit a script, and return the job as ``squeue`` shows it. Raises as `submit` does.
+    """Submit a script, and return the job as ``squeue`` shows it. Raises as `submit` and `await_visible` do."""
+    return await_visible(submit(script, *options), cluster_of(script))
+
+
+def await_visible(number: int, cluster: str) -> Queued:
+    """Return a new job as ``squeue`` shows it. Raises UserError.
 
     A job that stays invisible is cancelled, because no command could stop it later, and each would add another.
     """
-    number = submit(script, *options)
-    cluster = cluster_of(script)
     for _ in range(MOST_POLLS):
         if job := find(number, cluster):
             return job

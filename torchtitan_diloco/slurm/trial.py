@@ -52,8 +52,10 @@ def reason_to_wait(script: str) -> str:
 
 
 def _reason(trial: str, *more_options: str) -> str:
-    job = client.submit_visible(trial, *more_options)
+    number = client.submit(trial, *more_options)
+    job = client.Queued(number, "", "PENDING", "", "None", "N/A", client.cluster_of(trial))
     try:
+        job = client.await_visible(number, job.cluster)
         for _ in range(MOST_POLLS):
             if job.state != "PENDING" or job.why != "None":
                 break

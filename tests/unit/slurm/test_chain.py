@@ -564,3 +564,26 @@ def test_a_second_chain_on_the_same_hub_is_reported_whatever_its_command_line(
 def test_two_folders_share_a_run_only_through_a_place_that_the_island_uses(file, is_same):
     script = f"#!/bin/bash\nisland=0\nsettings=()\ncat >\"$config\" <<'END'\n{file}\nEND\n"
     assert queued_scripts.joins_same_run(script, script) == is_same
+
+
+def test_the_trial_job_is_cancelled_although_squeue_fails(slurm):
+    def squeue(words, given):
+        if TRIAL in slurm.jobs:
+            raise client.Refused("squeue failed: Unexpected message received")
+        return Slurm.squeue(slurm, words, given)
+
+    slurm.squeue = squeue
+    slurm.submit("--slurm.nodes=2", code=2)
+    assert slurm.trial and list(slurm.jobs) == [1, 2, 3]
+
+
+def test_a_job_that_starts_before_it_is_replaced_is_reported(slurm):
+    def scancel(words, given):
+        if "--state=PENDING" in words:
+            slurm.jobs[1].state = "RUNNING"
+        return Slurm.scancel(slurm, words, given)
+
+    slurm.scancel = scancel
+    edit(*EXCLUSIVE)
+    said = slurm.submit()
+    assert "cancelled jobs 2, 3, which" in said and "warning: job 1 started meanwhile" in said
