@@ -16,17 +16,16 @@ from torchtitan_diloco.errors import UserError
 logger = logging.getLogger(__name__)
 
 
-def advertised(setting: str, lighthouse: str, *, negotiates_family: bool = False) -> str:
+def advertised(setting: str, lighthouse: str) -> str:
     """Resolve ``island.advertise`` to an address.
 
     The setting is an address, an interface name, or empty for the local address that routes to the Lighthouse.
-    That address has the family that the system prefers. If the caller ``negotiates_family`` with `in_shared_family`, it
-    is IPv4, which the other sites most likely have too, unless only NAT leads from that address to the Internet.
+    That address has the family that the system prefers.
 
     Raises UserError if it is none of these, or is a loopback address while the Lighthouse is remote.
     """
     if not setting:
-        return _ipv4_unless_behind_nat(lighthouse) if negotiates_family else route_to(lighthouse)
+        return route_to(lighthouse)
     if setting[0] in "^=!" or "," in setting:
         raise UserError(
             f"island.advertise = {setting}: NCCL's syntax for choosing among interfaces is not supported; name one "
@@ -104,16 +103,6 @@ def route_to(address: str, like: str = "") -> str:
     return first
 
 
-def _ipv4_unless_behind_nat(lighthouse: str) -> str:
-    local = route_to(lighthouse, like="0.0.0.0")
-    with suppress(OSError):
-        if _is_global(local) or not _is_global(
-            _resolved(split_address(lighthouse).hostname or "", socket.AF_INET)
-        ):
-            return local
-    return route_to(lighthouse)
-
-
 def families(host: str) -> set[socket.AddressFamily]:
     """Return the address families of an address or a name; none if it does not resolve."""
     try:
@@ -139,10 +128,6 @@ def in_shared_family(own: str, others: Iterable[str]) -> str:
 
 def _resolved(host: str, family: int) -> str:
     return str(socket.getaddrinfo(host, None, family)[0][4][0])
-
-
-def _is_global(address: str) -> bool:
-    return ipaddress.ip_address(address.split("%")[0]).is_global
 
 
 def interface_towards(host: str) -> str:

@@ -110,21 +110,12 @@ def network(monkeypatch: pytest.MonkeyPatch) -> dict[int, str]:
 BOTH = "2606-4700--1+131.130.1.1"
 
 
-def test_a_site_with_both_families_agrees_with_one_that_has_only_ipv4(network: dict[int, str]) -> None:
-    assert advertised("", f"http://{BOTH}:1", negotiates_family=True) == "131.130.1.7"
-    assert address.route_to(f"http://{BOTH}:1", like="2606:4700::8") == "2606:4700::7"
+def test_a_site_advertises_the_family_that_its_system_prefers(network: dict[int, str]) -> None:
+    """Any other choice would cut off a peer that has only IPv6."""
+    assert advertised("", f"http://{BOTH}:1") == "2606:4700::7"
+    assert address.route_to(f"http://{BOTH}:1", like="131.130.1.8") == "131.130.1.7"
     del network[socket.AF_INET6]
-    assert advertised("", f"http://{BOTH}:1", negotiates_family=True) == "131.130.1.7"
-
-
-def test_ipv6_is_advertised_where_ipv4_is_behind_nat_or_absent(network: dict[int, str]) -> None:
-    network[socket.AF_INET] = "10.0.0.7"
-    assert advertised("", f"http://{BOTH}:1", negotiates_family=True) == "2606:4700::7"
-    assert advertised("", "http://2606-4700--1+10.9.0.1:1", negotiates_family=True) == "10.0.0.7", (
-        "a private network between the sites"
-    )
-    del network[socket.AF_INET]
-    assert advertised("", f"http://{BOTH}:1", negotiates_family=True) == "2606:4700::7"
+    assert advertised("", f"http://{BOTH}:1") == "131.130.1.7"
 
 
 @pytest.mark.parametrize(

@@ -60,9 +60,7 @@ def _islands(config: RunConfig, run: RunConfig, until: float) -> list[Row]:
     """Run the checks between islands. Raises UserError if this island has no address or cannot bind it."""
     began = time.monotonic()
     peers = peers_of(run, config.island.id)
-    traits = config.semi_sync.traits
-    negotiates = not (traits.per_step or traits.gossip)
-    host = advertised(config.island.advertise, config.lighthouse.address, negotiates_family=negotiates)
+    host = advertised(config.island.advertise, config.lighthouse.address)
     listener = ProbeListener(host, config.island.port, config.job.name, config.island.id)
     listener.dials_until = until - AFTER_S
     try:

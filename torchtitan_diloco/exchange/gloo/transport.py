@@ -48,7 +48,7 @@ class GlooTransport(Transport):
                 "lighthouse.address is empty: start one with `torchtitan-diloco lighthouse` and give its address "
                 '(http://HOST:PORT), or set semi_sync.method = "none" to train one island alone'
             )
-        self._host = advertised(island.advertise, lighthouse.address, negotiates_family=True)
+        self._host = advertised(island.advertise, lighthouse.address)
         self._port = island.port
         # The island assigns ``awake`` after this constructor, so it is looked up at each call.
         self._connection = Connection(lighthouse, lambda: self.awake(), transport.exchange_timeout_s)
