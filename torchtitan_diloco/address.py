@@ -20,6 +20,7 @@ def advertised(setting: str, lighthouse: str) -> str:
     """Resolve ``island.advertise`` to an address.
 
     The setting is an address, an interface name, or empty for the local address that routes to the Lighthouse.
+    That address has the family that the system prefers.
 
     Raises UserError if it is none of these, or is a loopback address while the Lighthouse is remote.
     """
@@ -82,8 +83,8 @@ def split_address(address: str) -> SplitResult:
 def route_to(address: str, like: str = "") -> str:
     """Return the local address from which ``address`` (a URL) is reached; no packet is sent. Raises UserError.
 
-    Where IPv4 and IPv6 both reach it, the result has the family of the host ``like``. Without one it is IPv4, which the
-    other sites most likely have too, unless only NAT leads from that address to the Internet.
+    Where IPv4 and IPv6 both reach it, the result has the family of the host ``like``. Without one it has the family
+    that the system prefers.
     """
     parts = split_address(address)
     if not parts.hostname or not parts.port:
@@ -94,11 +95,11 @@ def route_to(address: str, like: str = "") -> str:
         raise UserError(
             f"lighthouse.address = {address}: {parts.hostname} cannot be reached ({error})"
         ) from error
-    family = socket.AF_INET6 if ":" in like else socket.AF_INET
-    with suppress(OSError):
-        local = _local_towards(parts.hostname, parts.port, family)
-        if like or _is_global(local) or not _is_global(_resolved(parts.hostname, family)):
-            return local
+    if like:
+        with suppress(OSError):
+            return _local_towards(
+                parts.hostname, parts.port, socket.AF_INET6 if ":" in like else socket.AF_INET
+            )
     return first
 
 
@@ -127,10 +128,6 @@ def in_shared_family(own: str, others: Iterable[str]) -> str:
 
 def _resolved(host: str, family: int) -> str:
     return str(socket.getaddrinfo(host, None, family)[0][4][0])
-
-
-def _is_global(address: str) -> bool:
-    return ipaddress.ip_address(address.split("%")[0]).is_global
 
 
 def interface_towards(host: str) -> str:

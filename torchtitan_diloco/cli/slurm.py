@@ -265,11 +265,12 @@ def of_run(command: Status | Drain | Cancel) -> None:
         )
     places = (here, Path("outputs") / command.run)
     folder = next((place for place in places if any(place.glob("island-*"))), places[0])
-    jobs = islands_of(folder)
-    elsewhere = [each / here for each in finding.other_folders(here, given)] if given.is_file() else []
+    jobs = islands_of(folder, command.island)
+    submitted_in = finding.other_folders(here, given, command.island) if given.is_file() else []
+    elsewhere = [each / here for each in submitted_in]
     if not jobs and len(elsewhere) == 1:
         folder = elsewhere.pop()
-        jobs = islands_of(folder)
+        jobs = islands_of(folder, command.island)
         print(f"the run is in {folder}")
     for other in elsewhere:  # these may be independent runs of the same file
         warn(f"{other} has jobs of this run too; give that folder to reach them")
@@ -280,14 +281,20 @@ def of_run(command: Status | Drain | Cancel) -> None:
     if command.island not in (None, *jobs):
         known = ", ".join(map(str, sorted(jobs)))
         raise UserError(f"--island {command.island}: this run has only islands {known} here")
-    for island in sorted(jobs):
-        if command.island in (None, island):
-            of_island(command, folder, island, jobs[island])
+    chosen = [island for island in sorted(jobs) if command.island in (None, island)]
+    if elsewhere and not isinstance(command, Status) and not any(jobs[island] for island in chosen):
+        raise UserError(
+            f"RUN {command.run}: nothing was stopped, because {folder} has no such jobs; give a run folder "
+            f"that has, such as {elsewhere[0]}"
+        )
+    for island in chosen:
+        of_island(command, folder, island, jobs[island])
 
 
-def islands_of(run: Path) -> dict[int, list[client.Queued]]:
-    """Return the jobs of each island that has a job or a folder."""
-    return {island: [] for island, _ in by_island(run)} | finding.by_island(run, finding.jobs_near(run))
+def islands_of(run: Path, chosen: int | None) -> dict[int, list[client.Queued]]:
+    """Return the jobs of each island that has a job or a folder, on the clusters of the ``chosen`` island or of all."""
+    jobs = finding.jobs_near(run, chosen)
+    return {island: [] for island, _ in by_island(run)} | finding.by_island(run, jobs)
 
 
 def of_island(

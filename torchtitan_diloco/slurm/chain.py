@@ -4,7 +4,7 @@ import re
 import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from torchtitan_diloco.config.folders import run_folder
@@ -23,6 +23,7 @@ from torchtitan_diloco.slurm.queued_scripts import (
     can_take,
     changes,
     forget_others,
+    has_same_command_line,
     joins_same_run,
     latest_script,
     leave_newer,
@@ -90,19 +91,19 @@ class Chain:
     def require_only_chain(self, file: Path) -> None:
         """Refuse a second chain if the island has one that was submitted from another folder. ``file`` is the run's."""
         island = self._job.config.island.id
-        for folder in other_folders(self._run, file, self._script):
+        for folder in other_folders(self._run, file, island, self._script):
             theirs = folder / self._run
-            if not (jobs := by_island(theirs, jobs_near(theirs, self._cluster)).get(island)):
+            if not (jobs := by_island(theirs, jobs_near(theirs, island, self._cluster)).get(island)):
                 continue
             found = f"{self.title} has jobs ({_numbers(jobs)}) that were submitted in {folder}, and train in {theirs}"
             drain = f"`slurm drain {shlex.quote(str(theirs))} --island {island}`"
             # Earlier releases let one file serve two independent runs, and both must be able to go on.
-            is_independent = read_state(self.folder) and not joins_same_run(
-                client.script_of(jobs[-1]), self._script
-            )
-            if is_independent:
+            their_script = next_script(theirs / self.folder.name / "logs", jobs[-1])
+            has_trained = read_state(self.folder) is not None
+            if has_trained and not joins_same_run(their_script, self._script):
                 continue
-            if not self.jobs():
+            may_be_independent = has_trained and not has_same_command_line(their_script, self._script)
+            if not (may_be_independent or self.jobs()):
                 raise UserError(
                     f"{found}; submit in that folder, or end them with {drain}, or give a second run another job.name"
                 )
@@ -142,7 +143,8 @@ class Chain:
             self._say(f"{self.title} has jobs already ({_numbers(jobs)}); nothing was submitted")
 
     def _all_jobs(self) -> list[Queued]:
-        return [queued for queued in jobs_near(self._run, self._cluster) if queued.name == self._job.name]
+        near = jobs_near(self._run, self._job.config.island.id, self._cluster)
+        return [queued for queued in near if queued.name == self._job.name]
 
     def _try_new_options(self, jobs: Sequence[Queued]) -> str:
         """Raise UserError if pending jobs would get options with which none can start. Return why that is unknown, or ""."""
@@ -161,10 +163,13 @@ class Chain:
         except client.Refused as refused:
             if not SUBMIT_LIMIT.search(str(refused)):
                 raise
-            if is_alone or not next_script(self._logs, last):
+            if is_alone or not (old := next_script(self._logs, last)):
                 return str(refused)
         with self._room_of(last):  # it waits for another job, so it has no place to lose
-            return self._require_startable()
+            doubt = self._require_startable()
+        if doubt:
+            self._submit_again(last, old)
+        return doubt
 
     def _require_startable(self) -> str:
         why = trial.reason_to_wait(self._script)
@@ -192,9 +197,15 @@ class Chain:
         self._say(f"cancelled job {job.number} to make room, because Slurm takes no more jobs")
         try:
             yield
-        except UserError:
-            self._say(f"job {client.submit(old)} takes the place of job {job.number}")
+        except BaseException:  # also Ctrl-C
+            self._submit_again(job, old)
             raise
+
+    def _submit_again(self, cancelled: Queued, script: str) -> None:
+        try:
+            self._say(f"job {client.submit(script)} takes the place of job {cancelled.number}")
+        except UserError as error:
+            self._warn(f"no job takes the place of job {cancelled.number}, so the chain is shorter: {error}")
 
     def _is_ending(self, job: Queued, poll: int) -> bool:
         # A completing job may have requeued itself. Without slurm.requeue, it could not run beside a new one.
@@ -336,9 +347,19 @@ class Chain:
         return first.number
 
     def _cancel(self, jobs: Sequence[Queued]) -> None:
-        if jobs:
-            client.cancel_pending(jobs)
-            self._say(f"cancelled {_named(jobs)}, which Slurm cannot update")
+        if not jobs:
+            return
+        client.cancel_pending(jobs)
+        running: set[int] = set()
+        with suppress(UserError):  # the rest of the chain must still be submitted
+            running = {job.number for job in self._all_jobs() if job.is_running}
+        if cancelled := [job for job in jobs if job.number not in running]:
+            self._say(f"cancelled {_named(cancelled)}, which Slurm cannot update")
+        if started := [job for job in jobs if job.number in running]:
+            self._warn(
+                f"{_named(started)} started meanwhile, with the old settings; to change that now, run `slurm drain` "
+                "and submit again"
+            )
 
 
 def _numbers(jobs: Sequence[Queued]) -> str:

@@ -30,7 +30,12 @@ def reason_to_wait(script: str) -> str:
 
     Raises UserError, or `client.Refused` if Slurm does not accept the job.
     """
-    lines = ["#!/bin/bash", "#SBATCH --job-name=diloco-trial", "#SBATCH --output=/dev/null"]
+    lines = [
+        "#!/bin/bash",
+        "#SBATCH --job-name=diloco-trial",
+        "#SBATCH --output=/dev/null",
+        "#SBATCH --error=/dev/null",
+    ]
     for name, values in options(script).items():
         if name not in (*_HIDES_THE_REASON, *_OF_THE_CHAIN):
             lines += [f"#SBATCH {name}{value}" for value in values]
@@ -47,8 +52,10 @@ def reason_to_wait(script: str) -> str:
 
 
 def _reason(trial: str, *more_options: str) -> str:
-    job = client.submit_visible(trial, *more_options)
+    number = client.submit(trial, *more_options)
+    job = client.Queued(number, "", "PENDING", "", "None", "N/A", client.cluster_of(trial))
     try:
+        job = client.await_visible(number, job.cluster)
         for _ in range(MOST_POLLS):
             if job.state != "PENDING" or job.why != "None":
                 break

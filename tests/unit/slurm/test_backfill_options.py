@@ -80,3 +80,21 @@ def test_an_unknown_gpu_needs_a_time_min(submit):
     Path("sites/bare.toml").write_text('gpu = "new"\n')
     assert "slurm.time_min: set it" in submit(code=2)
     assert submit("--slurm.time_min=90")["--time-min"] == "90"
+
+
+def test_an_island_that_joins_later_has_a_shortest_job_too(submit, capsys):
+    joins = RUN.replace('"diloco", num_islands = 2', '"decoupled", num_islands = 1')
+    joins += 'job.edition = 2\ntraining.tokens = "20B"\ndata.sources = [{ path = "data/kjv" }]\n'
+    joins += "islands = [{ id = 0 }, { id = 1 }]\n"
+    Path("run.toml").write_text(joins)
+    Path("both.toml").write_text(joins.replace("num_islands = 1", "num_islands = 2"))
+    assert dispatch(["plan", "both.toml", "--site=bare", f"--wan={ASSUMED_WAN}", "--json"]) == 0
+    island = json.loads(capsys.readouterr().out)["islands"][1]
+    assert int(submit()["--time-min"]) == math.ceil(island["shortest_job_s"] / 60)
+
+
+@pytest.mark.parametrize("requeue", ["true", "false"])
+def test_a_site_without_requeueing_gets_a_warning(submit, capsys, requeue):
+    Path("sites/bare.toml").write_text(f'gpu = "H100"\nrequeue = {requeue}\n')
+    assert dispatch(["slurm", "submit", "run.toml", "--site=bare", "--island=1", "--dry-run"]) == 0
+    assert ("each short start uses up a job" in capsys.readouterr().err) == (requeue == "false")

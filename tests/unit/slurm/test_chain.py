@@ -3,6 +3,7 @@
 import re
 import shutil
 import subprocess
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import Mock
@@ -10,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.slurm import chain, client, nodes, stopping
+from torchtitan_diloco.slurm import chain, client, nodes, queued_scripts, stopping, trial
 
 RUN = """
 model.name = "llama3"
@@ -308,7 +309,6 @@ def test_a_deleted_run_folder_is_created_again(slurm, capsys, options):
     "option, fields",
     [
         ("--slurm.nodes=2", "NumNodes=2-2 NumTasks=2 NumCPUs=2"),
-        ("--slurm.partition=long", "Partition=long"),
         ("--slurm.account=next", "Account=next"),
         ("--slurm.directives=--reservation=ours", "ReservationName=ours"),
     ],
@@ -357,9 +357,19 @@ def test_options_that_only_have_to_wait_are_applied(slurm, verdict):
     assert list(slurm.jobs) == [4, 5, 6]
 
 
-def test_a_full_queue_gets_its_last_job_back_after_a_bad_edit(slurm):
+def test_a_full_queue_gets_its_last_job_back_after_ctrl_c(slurm, monkeypatch):
     slurm.limit = 3
-    slurm.verdict = "PartitionNodeLimit"
+    slurm.verdict = "None"
+    monkeypatch.setattr(trial, "time", Mock(sleep=Mock(side_effect=KeyboardInterrupt)))
+    with suppress(KeyboardInterrupt):
+        dispatch(["slurm", "submit", "run.toml", "--site=bare", "--slurm.nodes=2"])
+    assert list(slurm.jobs) == [1, 2, 4] and slurm.jobs[4].script == slurm.jobs[1].script
+
+
+@pytest.mark.parametrize("verdict", ["PartitionNodeLimit", "PartitionDown", "PartitionInactive"])
+def test_a_full_queue_gets_its_last_job_back_after_a_bad_edit(slurm, verdict):
+    slurm.limit = 3
+    slurm.verdict = verdict
     edit(*TWO_NODES)
     assert "job 4 takes the place of job 3" in slurm.submit(code=2)
     assert list(slurm.jobs) == [1, 2, 4] and slurm.jobs[4].script == slurm.jobs[1].script
@@ -466,3 +476,114 @@ def test_another_range_of_nodes_replaces_the_jobs(slurm):
     slurm.submit(*backfill, "--slurm.nodes=2")
     slurm.submit(*backfill, "--slurm.nodes=3")
     assert list(slurm.jobs) == [7, 8, 9] and slurm.updates == []
+
+
+@pytest.mark.parametrize("command, code", [("cancel", 2), ("drain", 2), ("status", 0)])
+def test_stopping_fails_if_all_jobs_belong_to_another_folder(slurm, monkeypatch, capsys, command, code):
+    (Path("old") / FOLDER).mkdir(parents=True)
+    monkeypatch.chdir("old")
+    assert dispatch(["slurm", command, "../run.toml"]) == code and list(slurm.jobs) == [1, 2, 3]
+    assert ("nothing was stopped" in capsys.readouterr().err) == bool(code)
+
+
+@pytest.mark.parametrize("key, field", [("partition", "Partition"), ("qos", "QOS")])
+def test_another_queue_is_set_in_place_only_with_a_walltime(slurm, key, field):
+    slurm.submit(f"--slurm.{key}=short")
+    assert list(slurm.jobs) == [4, 5, 6] and slurm.updates == []
+    slurm.submit(f"--slurm.{key}=long", "--slurm.time=1:00:00")
+    assert list(slurm.jobs) == [4, 5, 6] and f"{field}=long" in slurm.updates[0]
+
+
+def test_a_cluster_that_is_gone_concerns_only_the_island_that_noted_it(slurm, capsys):
+    def squeue(words, given):
+        if "--clusters=gone" in words:
+            raise client.Refused("squeue failed: No cluster 'gone' known by database.")
+        return Slurm.squeue(slurm, words, given)
+
+    slurm.squeue = squeue
+    note = Path("outputs/run/island-1/clusters")
+    note.parent.mkdir()
+    note.write_text("gone\n")
+    slurm.submit()
+    assert dispatch(["slurm", "status", "run.toml"]) == 2
+    assert f"{note} names the cluster gone" in capsys.readouterr().err
+    assert dispatch(["slurm", "cancel", "run.toml", "--island=0"]) == 0 and not slurm.jobs
+
+
+@pytest.mark.parametrize(
+    "option, variable, applies",
+    [
+        ("--gpus-per-node=4", "SBATCH_GRES=lscratch:100", True),
+        ("--gpus-per-node=4", "SBATCH_GRES=lscratch:100,gpu:1", False),
+        ("--gres=gpu:4", "SBATCH_GRES=lscratch:100", False),
+        ("--gres=gpu:4", "SBATCH_GPUS_PER_NODE=1", False),
+        ("--gres=lscratch:100", "SBATCH_GPUS_PER_NODE=1", True),
+        ("--output=/dev/null", "SBATCH_ERROR=errors.log", True),
+    ],
+)
+def test_a_variable_of_sbatch_applies_unless_it_conflicts_with_the_script(option, variable, applies):
+    name, value = variable.split("=")
+    assert (name in client.for_script(f"#SBATCH {option}\n", {name: value})) == applies
+
+
+@pytest.mark.parametrize("state, code", [("SUSPENDED", 2), ("CONFIGURING", 0)])
+def test_drain_fails_if_a_job_that_has_started_misses_the_signal(slurm, state, code):
+    slurm.jobs = {1: Entry(slurm.jobs[1].script, state)}
+    slurm.scancel = Mock(side_effect=client.Refused("scancel failed: Job is suspended"))
+    assert dispatch(["slurm", "drain", "run.toml"]) == code
+
+
+@pytest.mark.parametrize(
+    "setting, warns",
+    [
+        ("--slurm.tries=4", True),
+        ("--transport.urls=https://hub.test:1", True),
+        ("--transport.urls=https://hub.test:2", False),
+    ],
+)
+def test_a_second_chain_on_the_same_hub_is_reported_whatever_its_command_line(
+    slurm, monkeypatch, capsys, setting, warns
+):
+    (other := Path("other") / FOLDER).mkdir(parents=True)
+    (other / "state.json").write_text('{"state": "resume", "step": 5}')
+    monkeypatch.chdir("other")
+    assert dispatch(["slurm", "submit", "../run.toml", "--site=bare", setting]) == 0
+    assert ("an island needs one chain" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize(
+    "file, is_same",
+    [
+        ('transport.dir = "/spool"', True),
+        ('transport.dir = "spool"', False),
+        ('islands = [{ id = 0, lighthouse.address = "a:1" }]', True),
+        ('islands = [{ id = 1, lighthouse.address = "a:1" }]', False),
+        ('lighthouse.address = "a:1"\nsemi_sync.method = "none"', False),
+    ],
+)
+def test_two_folders_share_a_run_only_through_a_place_that_the_island_uses(file, is_same):
+    script = f"#!/bin/bash\nisland=0\nsettings=()\ncat >\"$config\" <<'END'\n{file}\nEND\n"
+    assert queued_scripts.joins_same_run(script, script) == is_same
+
+
+def test_the_trial_job_is_cancelled_although_squeue_fails(slurm):
+    def squeue(words, given):
+        if TRIAL in slurm.jobs:
+            raise client.Refused("squeue failed: Unexpected message received")
+        return Slurm.squeue(slurm, words, given)
+
+    slurm.squeue = squeue
+    slurm.submit("--slurm.nodes=2", code=2)
+    assert slurm.trial and list(slurm.jobs) == [1, 2, 3]
+
+
+def test_a_job_that_starts_before_it_is_replaced_is_reported(slurm):
+    def scancel(words, given):
+        if "--state=PENDING" in words:
+            slurm.jobs[1].state = "RUNNING"
+        return Slurm.scancel(slurm, words, given)
+
+    slurm.scancel = scancel
+    edit(*EXCLUSIVE)
+    said = slurm.submit()
+    assert "cancelled jobs 2, 3, which" in said and "warning: job 1 started meanwhile" in said
