@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -37,6 +38,12 @@ def with_time_min(job: Job, run: RunConfig, file: Path, note: Callable[[str], No
     if given := job.wanted.time_min:
         if (seconds(given) or 0) > whole_s:
             raise UserError(f"slurm.time_min ({given}) is more than the walltime of {job.time}; lower it")
+        with suppress(UserError):  # the user may have set it because there is no prediction
+            if 2 * (seconds(given) or 0) < (useful_s := _predicted_s(job, run, file)):
+                note(
+                    f"slurm.time_min: {given} is {seconds(given)} s, but with links of {ASSUMED_WAN} a useful job takes "
+                    f"at least {math.ceil(useful_s / 60)} minutes; a shorter one may end before its work is merged"
+                )
         return replace(job, time_min=given)
     minutes = math.ceil(_predicted_s(job, run, file) / 60)
     predicted = f"slurm.backfill: with links of {ASSUMED_WAN}, a useful job takes at least {minutes} minutes"

@@ -52,7 +52,7 @@ def compared(file: Path) -> dict[str, Any]:
 @pytest.fixture
 def tokenizers_by_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tokenizers of the cluster recipes are downloads."""
-    monkeypatch.setattr(consistency, "tokenizer_digest", str)
+    monkeypatch.setattr(consistency, "run_tokenizer_digest", lambda config: config.model.hf_assets_path)
 
 
 @pytest.mark.usefixtures("tokenizers_by_path")

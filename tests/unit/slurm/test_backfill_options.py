@@ -98,3 +98,10 @@ def test_a_site_without_requeueing_gets_a_warning(submit, capsys, requeue):
     Path("sites/bare.toml").write_text(f'gpu = "H100"\nrequeue = {requeue}\n')
     assert dispatch(["slurm", "submit", "run.toml", "--site=bare", "--island=1", "--dry-run"]) == 0
     assert ("each short start uses up a job" in capsys.readouterr().err) == (requeue == "false")
+
+
+@pytest.mark.parametrize("time_min, is_noted", [("1:00", True), ("12:00:00", False)])
+def test_a_time_min_far_below_the_useful_one_gets_a_note(submit, capsys, time_min, is_noted):
+    command = ["slurm", "submit", "run.toml", "--site=bare", "--island=1", "--dry-run"]
+    assert dispatch([*command, f"--slurm.time_min={time_min}"]) == 0
+    assert ("before its work is merged" in capsys.readouterr().err) == is_noted
