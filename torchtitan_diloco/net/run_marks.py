@@ -42,7 +42,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         has_left: Whether its job has stopped training.
         sent: The epoch time of the mark.
         takeovers: In the mark of an end, those of the final history.
-        budgets: The token budgets that its history has adopted, from files and from requests.
+        budgets: The token budgets that its history has adopted, whether a file or `amend` has set them.
     """
 
     island: int

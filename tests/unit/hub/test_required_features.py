@@ -139,7 +139,8 @@ def test_an_island_without_the_feature_cannot_join_or_amend(amend: bool, tmp_pat
     )
 
 
-def test_a_stopped_run_gains_a_feature_by_an_amendment(tmp_path: Path) -> None:
+def test_a_stopped_run_gains_a_feature_by_an_amendment(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(hub_messages, "CHANGEABLE", (*hub_messages.CHANGEABLE, "example"))
     store_run(tmp_path, uses_feature=False)
     with serving(tmp_path) as hub, island_at(hub.url, incarnation="b") as island:
         island.transport._session._amend = True
