@@ -107,7 +107,11 @@ def test_early_sends_give_the_same_adaptive_steps_up_to_the_end_of_a_budget(tmp_
 def test_after_the_end_neither_a_late_site_nor_a_finished_one_waits(tmp_path):
     with training(tmp_path, (1, 3), 40) as run:
         run.run(1000, lambda: not any(site.is_running for site in run.sites))
-        for site, reason in ((run.sites[0], "done"), (run.sites[1], "done"), (run.add_site(), "have spent")):
+        for site, reason in (
+            (run.sites[0], "done"),
+            (run.sites[1], "done"),
+            (run.add_site(), "have finished the run"),
+        ):
             end = run.start_job(site)
             run.clock.run(run.lighthouse.patience_s / 2)
             assert reason in end[0]

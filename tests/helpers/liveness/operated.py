@@ -307,7 +307,8 @@ class OperatedCampaign(Operator, PacedCampaign):
 
     def _is_needed_to_begin(self, site):
         founder = founder_of(self.lighthouse.first_island, site.weights_at)
-        return self.config.found == "wait_all" if founder is None else founder == site.island.id
+        is_one_of_all = self.config.found == "wait_all" and site.island.id < self.config.num_islands
+        return is_one_of_all if founder is None else founder == site.island.id
 
     def _asks_for_more(self, site):
         return bool(self.tokens) and site.tokens > _budget_of(site)

@@ -87,7 +87,8 @@ def trained(tmp_path_factory):
 def command(trained, tmp_path, monkeypatch, capsys):
     """Return a function that runs a command in a copy of the site's folder, where two jobs are queued."""
     for name in ("hub", "site"):
-        shutil.copytree(trained / name, tmp_path / name)
+        # The running hub replaces its reports through temporary files.
+        shutil.copytree(trained / name, tmp_path / name, ignore=shutil.ignore_patterns(".*.json.*"))
     monkeypatch.chdir(tmp_path / "site")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     slurm = Slurm(capsys)
@@ -223,6 +224,7 @@ def test_a_corpus_may_move_and_may_be_absent(command):
 
 @pytest.mark.parametrize("words", ["hub init run.toml", "hub add run.toml 2"])
 def test_an_added_table_is_a_later_site(command, words):
+    command("slurm cancel run.toml")  # an island has only one chain
     with chdir("../hub"):
         add_a_table()
         command("validate run.toml")

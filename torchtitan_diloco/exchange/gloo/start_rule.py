@@ -132,7 +132,8 @@ class Facts:
     @property
     def is_needed_to_begin(self) -> bool:
         """Whether other sites would wait for this island's chain before they start a new run."""
-        is_awaited = self.found == "wait_all" if self.founder is None else self.founder == self.me.island
+        is_one_of_all = self.found == "wait_all" and self.me.island < self.num_islands
+        is_awaited = is_one_of_all if self.founder is None else self.founder == self.me.island
         return is_awaited and not self.together
 
     @property
