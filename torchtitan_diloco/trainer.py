@@ -63,7 +63,7 @@ from torchtitan_diloco.titan.lr_schedule import (
     move_schedule,
     require_lambda_schedule,
 )
-from torchtitan_diloco.titan.method_setup import build_setup, ends_run, restore_method
+from torchtitan_diloco.titan.method_setup import build_setup, early_download, ends_run, restore_method
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
@@ -229,6 +229,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self.checkpointer.ends_run = partial(ends_run, self.method, setup)
             if isinstance(self.method, OuterLoop):
                 self.checkpointer.allocate_outer = self.method.allocate
+                setup.early_download = early_download(self.config.transport, self.method)
+                self.checkpointer.early_download = setup.early_download
             record = BranchRecord(self.method, setup)
 
             def outer_state() -> tuple[dict[str, Any], dict[str, torch.Tensor]]:

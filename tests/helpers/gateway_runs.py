@@ -2,12 +2,16 @@
 
 import contextlib
 import os
+from unittest import mock
 
 from tests.helpers import tiny
 from tests.helpers.islands import without_final_sleep
 from tests.unit.compat.scenario import tiny_model
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
+from torchtitan_diloco.exchange.hub_client.connection import Connection
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 
 
 def train(
@@ -54,3 +58,24 @@ def stop_with_landed_slots(trainer, step: int) -> None:
     trainer.method.after_inner_step = exchange_and_stop
     if trainer.method._gateway:
         trainer.method._gateway.withdraw = lambda: None
+
+
+def train_after_slow_load(**case) -> dict:
+    """Like ``train``, with a load that outlasts the early download. "downloads" lists what the join still fetches."""
+    dcp_load, get, downloads = IslandCheckpointManager.dcp_load, Connection.get, []
+
+    def slow_load(self, *arguments, **named):
+        if self.early_download:
+            self.early_download._thread.join()
+        dcp_load(self, *arguments, **named)
+
+    def listed_get(self, path, *arguments):
+        downloads.append(path)
+        get(self, path, *arguments)
+
+    with (
+        mock.patch.object(IslandCheckpointManager, "dcp_load", slow_load),
+        mock.patch.object(Connection, "get", listed_get),
+        mock.patch.object(buffer_pool, "SMALL", 64),  # so that the tiny checkpoint is mapped from its files
+    ):
+        return train(**case) | {"downloads": [path for path in downloads if path.startswith("/state")]}

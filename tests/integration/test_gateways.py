@@ -308,6 +308,35 @@ def test_a_checkpoint_of_the_release_resumes_on_several_gateways(runs):
     assert_same_outer_state(one, two, 12)
 
 
+@pytest.mark.parametrize("method", ["diloco", "decoupled"])
+def test_a_state_that_arrives_during_the_load_gives_the_same_run(runs, method):
+    """The newest checkpoint that is left is damaged, which shows only after the download has begun."""
+    settings = f"{STREAMING} --semi_sync.method {method} --checkpoint.keep_latest_k 0"
+    runs.add("one", "hub", f"{settings} --training.steps 16", (2, 1, ""))
+    runs.train()
+    for checkpoint in (12, 16):
+        shutil.rmtree(runs.island("one") / f"checkpoint/step-{checkpoint}")
+    damaged = runs.island("one") / "checkpoint/step-8/__1_0.distcp"
+    damaged.write_bytes(damaged.read_bytes()[::-1])
+    shutil.rmtree(runs.folder / "hub-one/results")
+    for name, gateways in (("plain", 1), ("early", 1), ("sharded", 2)):
+        shutil.copytree(runs.folder / "hub-one", runs.folder / f"hub-{name}")
+        shutil.copytree(runs.island("one"), runs.island(name))
+        runs.add(name, "hub", f"{settings} --training.steps 24", (2, gateways, ""))
+        if name != "plain":
+            runs.cases[name]["call"] = "tests.helpers.gateway_runs:train_after_slow_load"
+    runs.train()
+    for name in ("early", "sharded"):
+        assert facts(runs.folder, name)[0]["downloads"] == []
+        assert "step-8 is not used" in (runs.folder / f"{name}.log").read_text()
+        assert (
+            events(runs.island(name), "heal")[0]["bytes"] == events(runs.island("plain"), "heal")[0]["bytes"]
+        )
+        assert digests(runs.island(name)).keys() > digests(runs.island("one")).keys()
+        if method == "diloco":  # the slots of "decoupled" depend on timing
+            assert_same_outer_state(runs.island("plain"), runs.island(name), 24)
+
+
 def test_killing_the_second_gateway_in_mid_slot_loses_no_committed_state(runs):
     # With this overlap, a slot is open at every step.
     flags = (

@@ -75,10 +75,16 @@ class OuterParts:
             for name, tensor in state[1].items()
         }
 
-    def read(self, folder: Path, tensors: bool = True, allocate: Allocate | None = None) -> State | None:
+    def read(
+        self,
+        folder: Path,
+        tensors: bool = True,
+        allocate: Allocate | None = None,
+        on_read: Callable[[str, torch.Tensor], None] = lambda name, tensor: None,
+    ) -> State | None:
         """Read the outer state, optionally without tensors; return None if there is none.
 
-        Each file is verified while it is read.
+        Each file is verified while it is read. ``on_read`` gets each tensor before the next one takes memory.
 
         Raises:
             UserError: A file is missing or damaged.
@@ -100,6 +106,7 @@ class OuterParts:
             else:
                 values = [_read(folder / file, *files[file], self._lends_files) for file in parts.values()]
                 state[1][name] = values[0] if len(values) == 1 else torch.cat(values)
+            on_read(name, state[1][name])
         self.are_in(folder, state, files)
         return state
 

@@ -1,6 +1,6 @@
 """Download outer state for a joining or healing island. Downloads are incremental and resumable."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -14,7 +14,7 @@ from torchtitan_diloco.outer.lineage import fork_between, is_too_old
 from torchtitan_diloco.outer.origin import takeovers_of
 from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import OuterState, to_hold
+from torchtitan_diloco.outer.state import OuterState, StateStorage, to_hold
 
 
 class StateDownloader:
@@ -39,6 +39,23 @@ class StateDownloader:
             return ""
         moving.reach(_here(self._coming))
         return str(moving)
+
+    def prefetch(
+        self,
+        offered: Mapping[str, Any],
+        sizes: Sequence[int],
+        storage: StateStorage,
+        get: Callable[[str, Upload], None],
+    ) -> None:
+        """Download an offered state for a later ``take``, given the fragments' sizes.
+
+        Raises ValueError if the state has another number of fragments. Exceptions of ``get`` propagate.
+        """
+        for i, (entry, size) in enumerate(zip(offered["state"]["fragments"], sizes, strict=True)):
+            for name, key in _keys(i, entry).items():
+                if name in offered["tensors"]:
+                    self._coming[key] = Upload(4 * size, storage.new_values(i))
+                    get(name, self._coming[key])
 
     def take(
         self,
@@ -75,11 +92,9 @@ class StateDownloader:
         for i, (theirs, ours) in enumerate(zip(description["fragments"], mine["fragments"], strict=True)):
             if theirs == ours:
                 continue
-            for name in (f"{kind}.{i}" for kind in ("anchor", "momentum", *extra_names(theirs))):
+            for name, key in _keys(i, theirs).items():
                 tensors.pop(name, None)
                 if name in offered["tensors"]:
-                    # Equal lineages have identical bits, regardless of the source.
-                    key = f"{name} {theirs['lineage']} {theirs['digest']}"
                     coming[key] = self._coming.get(key) or Upload(
                         4 * state.fragments[i].numel, state.storage.new_values(i)
                     )
@@ -96,6 +111,12 @@ class StateDownloader:
             self._coming = {}
             raise
         return nbytes
+
+
+def _keys(index: int, entry: Mapping[str, Any]) -> dict[str, str]:
+    """Identify the values of each tensor that a fragment may have. Equal lineages have the same bits at every source."""
+    names = (f"{kind}.{index}" for kind in ("anchor", "momentum", *extra_names(entry)))
+    return {name: f"{name} {entry['lineage']} {entry['digest']}" for name in names}
 
 
 def _hub_vouches(mine: Mapping[str, Any], offered: Mapping[str, Any]) -> bool:

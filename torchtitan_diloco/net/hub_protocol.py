@@ -182,6 +182,9 @@ class StateOffer(Body, frozen=True):
     guard: bool = False
     amendable: tuple[str, ...] = ()
 
+    def path_of(self, name: str) -> str:
+        return self.at.get(name) or f"/state/{self.key}/{name}"
+
 
 class Admitted(Body, frozen=True, omit_defaults=False):
     """The step to resume from, the islands present, and whether the others are already training."""

@@ -1,7 +1,7 @@
 """The canonical outer state of a run: anchor, momentum, version, lineage and counters, unsharded and named."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -169,8 +169,11 @@ class StateStorage:
 
     def offload(self, state: FragmentState) -> None:
         """Free the memory of a fragment whose replacement has arrived. Its tensors stay readable."""
+        self.offload_tensors((state.anchor, *state.buffers().values()))
+
+    def offload_tensors(self, tensors: Iterable[torch.Tensor]) -> None:
         if self.scratch is not None:
-            for tensor in (state.anchor, *state.buffers().values()):
+            for tensor in tensors:
                 self._offload(tensor, self.scratch)
 
     def _offload(self, tensor: torch.Tensor, folder: Path) -> None:

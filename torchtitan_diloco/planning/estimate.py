@@ -129,7 +129,7 @@ def estimate(scenario: Scenario) -> Estimate:
                 utilization=utilization,
                 tokens=own_s * utilization / island.pace.step_s * island.pace.tokens,
                 node_hours=island.job.nodes * own_s / 3600,
-                rejoin_s=load_s(scenario, island) + rejoin_s(scenario, island, timing),
+                rejoin_s=rejoin_s(scenario, island, timing, load_s(scenario, island)),
                 host_memory=resources.job_memory(island.job, parameters),
                 disk=resources.island_disk(island.config, parameters, island.job.nodes * island.job.ranks),
                 gpu_memory=gpu,

@@ -244,10 +244,11 @@ def _replay_s(scenario: Scenario, island: Island, rate: float) -> float:
     )
 
 
-def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -> float:
+def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None, load_s: float = 0.0) -> float:
     """Return the time to download the run's state and, from a hub, the results that are committed meanwhile.
 
-    All other islands train on. ``timing`` saves a call of `predict`.
+    All other islands train on. ``timing`` saves a call of `predict`. The result includes the ``load_s`` in which the
+    job loads its checkpoint. Only from a hub over HTTP does the state arrive during that time.
     """
     config = scenario.config
     traits = config.semi_sync.traits
@@ -256,7 +257,7 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -
     limits = rate_limits(scenario, island, sharing=1)
     others = len(scenario.islands) - 1
     if not (others and traits.shared_anchor and resources.has_hub(config)):
-        return state_bytes / min(limits.values())
+        return load_s + state_bytes / min(limits.values())
     timing = timing or predict(scenario)
     results = scenario.parameters * traffic(config).received
     interval_s = timing.interval_s
@@ -277,10 +278,12 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None) -
     left = hub_rate - others * results / paced_s(results / hub_rate * (1 + others / GAIN))
     rate = min(*limits.values(), max(left, hub_rate / (others + 1)))
     state_s = state_bytes / rate
+    overlapped_s = load_s if island.config.transport.kind == "hub" else 0.0
+    first_s = max(state_s, overlapped_s)
     replay_s = _replay_s(scenario, island, rate)
     # Each later download fetches the intervals that were committed during the previous one, or the state if it is smaller.
-    total_s = state_s
-    missed = state_s / paced_s(results / rate)
+    total_s = load_s - overlapped_s + first_s
+    missed = first_s / paced_s(results / rate)
     for _ in range(JOIN_DOWNLOADS - 1):
         download_s = state_s if missed * results > state_bytes else missed * replay_s
         total_s += download_s

@@ -13,6 +13,7 @@ from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Lockstep
 from torchtitan_diloco.exchange.gossip.mailbox import MakeMailbox
+from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.exchange.transport import Transport
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
@@ -80,6 +81,7 @@ class Setup:
         weights_at: The islands that load pretrained weights, as far as this island's settings show.
         tokens_ahead: Returns the tokens that the island can train in the rest of its job; 0 if that is unknown.
         was_queued: Unused. It stays for the programs that pass it.
+        early_download: Fetches a hub's state while the checkpoint loads, on the gateway.
     """
 
     config: SemiSyncConfig
@@ -120,6 +122,7 @@ class Setup:
     weights_at: tuple[int, ...] = ()
     tokens_ahead: Callable[[], int] = int
     was_queued: Callable[[float], bool] = lambda when: False
+    early_download: EarlyDownload | None = None
 
     @property
     def judges_loss(self) -> bool:

@@ -183,6 +183,7 @@ class Session:
             restored_standing=self.restored_standing,
             weights_at=setup.weights_at,
             tokens_ahead=setup.tokens_ahead,
+            early_download=setup.early_download,
         )
 
     def _require_latest_model(self, error: str) -> None:
@@ -361,6 +362,8 @@ class Session:
             self.transport.stop()
 
     def leave(self, reason: str) -> None:
+        if self._setup.early_download:
+            self._setup.early_download.stop()
         if self.transport is not None:
             if ends := self.transport.leave(reason):
                 logger.warning("%s", ends)

@@ -46,6 +46,7 @@ from torchtitan_diloco.checkpoint.selection import (
 from torchtitan_diloco.checkpoint.staging import KeptCopy, local
 from torchtitan_diloco.config.schema.milestones import MilestonesConfig
 from torchtitan_diloco.errors import Absent, UserError, unwritable
+from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.rollback_requests import run_folder_of
@@ -95,6 +96,7 @@ class IslandCheckpointManager(WarmStart):
         self.taken: Callable[[], int] = lambda: 0
         self.allocate_outer: Allocate | None = None
         """Gives the tensors that the outer state is read into."""
+        self.early_download: EarlyDownload | None = None
         self._read_outer: dict[int, State | None] = {}  # by step, from its verification until it is restored
         self._has_loaded = False
         # A user's methods may read or change the files in ways of their own.
@@ -388,12 +390,21 @@ class IslandCheckpointManager(WarmStart):
         damage = ""
         if self._ranks.rank == 0:
             try:
-                self._read_outer[step] = self._parts.read(folder, allocate=self.allocate_outer)
+                self._read_outer[step] = self._read_while_downloading(folder)
             except (UserError, OSError) as error:
                 names = [name for name in files if name.endswith(OUTER_FILE)]
                 damage = broken(folder, files, names) or str(error)
         if damage := self._ranks.tell(damage):
             raise Damaged(damage)
+
+    def _read_while_downloading(self, folder: Path) -> State | None:
+        """Read the outer state, having begun to download the hub's if the checkpoint is outdated."""
+        early = self.early_download
+        described = self._parts.read(folder, tensors=False) if early else None
+        if not (early and described and OUTER in described[0]):
+            return self._parts.read(folder, allocate=self.allocate_outer)
+        early.start(described[0][OUTER])
+        return self._parts.read(folder, allocate=self.allocate_outer, on_read=early.loaded)
 
     def _load_final_model(self, seal: CommitMarker) -> bool:
         """Load the step and the weights of a finished run that has saved only its model."""

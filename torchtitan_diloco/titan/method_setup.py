@@ -10,10 +10,12 @@ from torchtitan.components.checkpointer import LR_SCHEDULER
 
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.milestones import is_milestone
+from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
+from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.buffer_rule import stored_rule
 from torchtitan_diloco.island.group import IslandGroup
@@ -23,6 +25,7 @@ from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import TOGETHER, Trace
 from torchtitan_diloco.observe.tape import has_averaged_buffers
 from torchtitan_diloco.outer import buffers
+from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import agreed_in
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.methods.none import NoSync
@@ -144,6 +147,17 @@ def _buffer_rule(config: IslandTrainerConfig, stored: buffers.Rule | None) -> bu
     if (tape := sync.decoupled.replay) and not has_averaged_buffers(tape, config.island.id):
         return buffers.OUTER_STEP
     return stored or buffers.AVERAGE
+
+
+def early_download(transport: TransportConfig, method: OuterLoop) -> EarlyDownload | None:
+    """Return the gateway's download from a hub over HTTP. Other transports deliver a state only to a member."""
+    setup = method.setup
+    if not (setup.group.is_gateway and transport.kind == "hub" and setup.config.traits.shared_anchor):
+        return None
+    sizes = [fragment.numel for fragment in method.fragments]
+    return EarlyDownload(
+        transport, setup.run_id, Member(setup.island, setup.incarnation), sizes, method.storage
+    )
 
 
 def ends_run(method: SemiSync, setup: Setup, step: int, folder: Path) -> bool:

@@ -59,11 +59,11 @@ def test_the_14b_batch_and_schedule_fit_the_run(recipe):
         assert island.job.node_counts[-1] == island.config.slurm.min_nodes
 
 
-@pytest.mark.parametrize("hub_gbit, minutes", [(10, [23, 19, 23]), (2, [42, 21, 42])])
+@pytest.mark.parametrize("hub_gbit, minutes", [(10, [16, 11, 16]), (2, [32, 11, 32])])
 def test_a_rejoin_shares_the_hubs_link_with_the_results(hub_gbit, minutes):
     config = load_config(RECIPES[2]).config
     plan = estimate(documented_scenario(config, hub_rate=hub_gbit * 1e9 / 8))
-    # Loading takes 10, and the state alone 8. While the fastest site joins, the others commit fewer results.
+    # The state alone takes 8, within the 10 of loading. While the fastest site joins, the others commit fewer results.
     assert [round(island.rejoin_s / 60) for island in plan.islands] == minutes
 
 

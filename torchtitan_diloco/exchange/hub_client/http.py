@@ -40,6 +40,7 @@ from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import visit_bytes
 from torchtitan_diloco.runtime import threading
 
+STREAMS = 8  # default number of payload connections
 REQUEST_S = 10.0  # for a message
 SERVERS = 32  # to which a client keeps a connection: the hub and its workers
 

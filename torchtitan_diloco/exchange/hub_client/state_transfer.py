@@ -56,6 +56,16 @@ class StateTransfer:
         self._is_elastic = False
         self.amendable: tuple[str, ...] = ()  # see ``StateOffer``
 
+    def continue_download(self, offer: StateOffer, downloader: StateDownloader) -> None:
+        """Have ``join`` finish a download that began before the handshake, if the hub's log leads on from that state.
+
+        The log does not if the run has been rolled back or overtaken since.
+        """
+        self._downloader = downloader
+        request = partial(self._request_log, state_key(offer.state))
+        if self._session.retry(request, self._connection.deadline()) is not None:
+            self._offered = offer
+
     def join(self, hello: Hello, state: OuterState) -> Joined:
         """Catch up with the run, and have the island admitted."""
         self._clock = hello.clock
@@ -122,7 +132,7 @@ class StateTransfer:
             )
 
         def get(name: str, into: Upload) -> None:
-            self._connection.get(offered.at.get(name) or f"/state/{offered.key}/{name}", into)
+            self._connection.get(offered.path_of(name), into)
 
         last_progress = self._connection.last_progress
         try:
@@ -151,9 +161,7 @@ class StateTransfer:
         """Bring ``state`` to the one named ``target`` if the result log is the quicker way. Return the bytes."""
 
         def request(start: str) -> Any:
-            entries = self._connection.ask("POST", "/log", PollLog(start, target).to_json(), wait=0)[
-                "entries"
-            ]
+            entries = self._request_log(start, target)
             self.log.polled(state, entries)
             return entries
 
@@ -172,6 +180,10 @@ class StateTransfer:
         received = self._replayed_bytes
         self._replayed_bytes = 0
         return received
+
+    def _request_log(self, start: str, end: str = "") -> Any:
+        """Return the log's entries between two states, or None if the island has to download the later state."""
+        return self._connection.ask("POST", "/log", PollLog(start, end).to_json(), wait=0)["entries"]
 
     def progress(self) -> str:
         return self._downloader.progress()

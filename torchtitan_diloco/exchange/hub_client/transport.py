@@ -15,7 +15,7 @@ from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.connection import Connection
 from torchtitan_diloco.exchange.hub_client.follower import Follower
-from torchtitan_diloco.exchange.hub_client.http import HubLink, Link
+from torchtitan_diloco.exchange.hub_client.http import STREAMS, HubLink, Link
 from torchtitan_diloco.exchange.hub_client.session import Session
 from torchtitan_diloco.exchange.hub_client.slots import POLL_S, Offer, SlotExchange
 from torchtitan_diloco.exchange.hub_client.state_transfer import StateTransfer
@@ -39,7 +39,6 @@ from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
 
-STREAMS = 8  # default number of payload connections
 PASSES = 3  # catch-up passes for slots committed during a joiner's download
 RECENT_BYTES = 1 << 22  # of the event log
 
@@ -131,7 +130,10 @@ class HubTransport(DecoupledTransport):
         self._may_idle = self._has_own_offline_timeout and not hello.finished
         self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
         self._connection.open(self._connect(hello))
+        early = hello.early_download.hand_over(self._connection.pause) if hello.early_download else None
         self._session.join(hello, state)
+        if early:
+            self._states.continue_download(*early)
         joined = self._states.join(hello, state)
         self._was_member = True
         self._has_peers = hello.num_islands > 1 or len(joined.present) > 1

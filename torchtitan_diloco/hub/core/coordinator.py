@@ -117,7 +117,8 @@ class Hub:
             # A refused island must neither count towards the bootstrap nor be awaited as its source.
             self.leave(hello.member, str(error))
             raise
-        if isinstance(reply, TakeState):  # the offer saves a spool island a round trip
+        # The offer saves a spool island a round trip. It would release the snapshot of an early download.
+        if isinstance(reply, TakeState) and hello.member not in self.handshake.snapshots.early:
             return reply.to_json() | self.offer_state(hello.member)
         return reply.to_json()
 
@@ -164,6 +165,12 @@ class Hub:
     def offer_state(self, member: Member) -> dict[str, Any]:
         """See ``Handshake.offer``."""
         return self.handshake.offer(member).to_json()
+
+    def offer_early(self, member: Member, start: str) -> dict[str, Any]:
+        """Offer the state to a job that is loading the state ``start``, unless the log will do. The run does not change."""
+        needs_state = self.run.state is not None and self._log_between(start) is None
+        offer = self.handshake.offer_early(member) if needs_state else None
+        return offer.to_json() if offer else {}
 
     def admit(self, member: Member, slot: int, warming: bool = False, generation: int = 0) -> dict[str, Any]:
         """Admit an island whose state has ``slot`` as its next slot, and return ``Admitted``. Raises RequestError.
@@ -284,6 +291,9 @@ class Hub:
         That is so if the log is incomplete, or larger than the state. A replay of a tape needs every result.
         """
         self.membership.offered(member)
+        return self._log_between(start, end)
+
+    def _log_between(self, start: str, end: str = "") -> list[LogEntry] | None:
         assert self.run.state is not None
         entries = self.run.log.between(start, end or key_of_state(self.run.state))
         if entries and self._script is None and outweighs(entries, self.run.state):

@@ -258,14 +258,26 @@ class Handshake:
     def offer(self, member: Member) -> StateOffer:
         """Pin and describe the current state; ``snapshots`` serves its tensors by key. Raises RequestError."""
         entry = self._membership.offered(member)
-        assert self._run.state is not None
         is_starting = entry.phase is Phase.JOINING and self._is_starting(entry)
+        settled = not any(number < entry.first for number in self._run.open)
+        return self._pin_state(member, self._start_step if is_starting else self.step, settled=settled)
+
+    def offer_early(self, member: Member) -> StateOffer | None:
+        """Like ``offer``, for a job that has yet to join. Return None rather than disturb a joiner's download."""
+        if self.snapshots.is_read_by(member) or not self.snapshots.has_room():
+            return None
+        offer = self._pin_state(member, self.step, settled=False)
+        self.snapshots.early.add(member)
+        return offer
+
+    def _pin_state(self, member: Member, step: int, *, settled: bool) -> StateOffer:
+        assert self._run.state is not None
         return StateOffer(
-            settled=not any(number < entry.first for number in self._run.open),
+            settled=settled,
             key=self.snapshots.put(self._run.state, member),
             state=self._run.state.describe(),
             tensors=sorted(self._run.state.tensors()),
-            step=self._start_step if is_starting else self.step,
+            step=step,
             present=self.expected_islands(),
             receipts=self._run.receipts_of(member.island),
             log=True,

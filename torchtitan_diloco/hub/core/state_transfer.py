@@ -52,6 +52,8 @@ class PinnedSnapshots:
         self._pins: WeakValueDictionary[tuple[str, str], Pin] = WeakValueDictionary()  # by name and history
         self._read: dict[str, float] = {}  # time of the last read
         self._readers: dict[Member, str] = {}
+        self.early: set[Member] = set()
+        """The readers whose snapshot dates from before their join."""
 
     def put(self, state: OuterState, reader: Member) -> str:
         """Pin a state temporarily and return its key, which identifies the state across hub restarts."""
@@ -62,6 +64,7 @@ class PinnedSnapshots:
             pins[name] = self._pins.setdefault((name, held.lineage + held.digest), Pin(tensor))
         self._read[key] = self._now()
         self._readers[reader] = key
+        self.early.discard(reader)
         while len(self._states) > PINNED:
             del self._states[min(self._states, key=self._read.__getitem__)]
         return key
@@ -70,6 +73,10 @@ class PinnedSnapshots:
         """Release the reader's pin."""
         self._readers.pop(reader, None)
         self.tidy()
+
+    def has_room(self) -> bool:
+        """Whether another snapshot would release none that is being read."""
+        return len(self._states) < PINNED
 
     def is_read_by(self, reader: Member) -> bool:
         """Whether the reader's snapshot is still held for it."""
@@ -99,6 +106,7 @@ class PinnedSnapshots:
             self._read[key] = max(self._read[key], self._now() - unread_s)
         unread = {key for key, at in self._read.items() if self._now() - at > UNREAD_S}
         self._readers = {reader: key for reader, key in self._readers.items() if key not in unread}
+        self.early &= self._readers.keys()
         self._read = {key: at for key, at in self._read.items() if key in self._readers.values()}
         self._states = {key: state for key, state in self._states.items() if key in self._read}
 

@@ -105,6 +105,7 @@ class Service:
             ("POST", "/admit", self._admit),
             ("POST", "/beat", self._beat),
             ("POST", "/leave", self._leave),
+            ("POST", "/snapshot", self._snapshot),
             ("GET", "/state", self._state),
             ("GET", "/state/{key}/{name}", self._tensor),
             ("PUT", "/state/{name}", self._upload_state),
@@ -334,7 +335,15 @@ class Service:
     # ---- state -----------------------------------------------------------------------------------------------------
 
     async def _state(self, request: Request) -> Response:
-        reply = self.hub.offer_state(member_of(request))
+        return self._offer_response(self.hub.offer_state(member_of(request)))
+
+    async def _snapshot(self, request: Request) -> Response:
+        poll = await self._parse(request, PollLog.from_json, "request for a snapshot")
+        reply = self.hub.offer_early(member_of(request), str(poll.start))
+        return self._offer_response(reply) if reply else JSONResponse({})
+
+    def _offer_response(self, reply: dict[str, Any]) -> Response:
+        """Add the locations of the tensors that workers hold."""
         places = {
             name: place_of(self.hub.handshake.snapshots.tensor(reply["key"], name))
             for name in reply["tensors"]
