@@ -22,7 +22,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
 )
 from torchtitan_diloco.checkpoint.saving import OF_RANK, Ranks
 from torchtitan_diloco.errors import Absent
-from torchtitan_diloco.observe.reading import EventTail
+from torchtitan_diloco.observe.reading import Event, latest_event
 
 logger = logging.getLogger(__name__)
 
@@ -126,13 +126,12 @@ def require_none_before(folder: Path, island: Path | None, ranks: Ranks) -> None
 
     This protects against an unmounted or purged file system. ``island`` is the island's folder, on rank 0.
     """
-    events = EventTail(island / "events.jsonl").read() if island is not None else ()
-    step = 0
-    for event in events:
-        if event["event"] == "checkpoint":
-            step = max(step, int(event["step"]))
-        elif event["event"] == "rewind" and "generation" in event:  # a rollback may have discarded them all
-            step = 0
+
+    def is_save_or_rollback(event: Event) -> bool:  # a rollback may have discarded all earlier checkpoints
+        return event["event"] == "checkpoint" or (event["event"] == "rewind" and "generation" in event)
+
+    latest = latest_event(island / "events.jsonl", is_save_or_rollback) if island is not None else None
+    step = int(latest["step"]) if latest and latest["event"] == "checkpoint" else 0
     if step := ranks.tell(step):
         raise Absent(
             f"checkpoint.folder: {folder} holds no checkpoint, though this island has saved step {step}; check that "

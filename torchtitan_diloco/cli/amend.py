@@ -133,9 +133,7 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
         )
     if all(map(_has_finished, islands)):
         raise UserError(f"{folder}: {run_is_done(changes)}")
-    tails = [EventTail(island / "events.jsonl") for island in islands]
-    for tail in tails:
-        list(tail.read())
+    tails = [EventTail(island / "events.jsonl", last=0) for island in islands]
     name = new_request_id()
     try:
         for island in islands:  # any live island forwards the request

@@ -23,7 +23,7 @@ from torchtitan_diloco.data.reading.checks import (
 )
 from torchtitan_diloco.errors import Finding, UserError, unwritable
 from torchtitan_diloco.net.reachability import missing_rendezvous
-from torchtitan_diloco.observe.reading import current_step, read_island, read_state
+from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.observe.summary.stored import by_island
 from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
@@ -224,7 +224,8 @@ def why_finished(config: RunConfig, folder: Path) -> str:
         return ""
     island = f"island {config.island.id} of {config.job.name}"
     if tokens := with_cooldown(config).training.tokens:
-        spent, _ = read_island(folder).budget or (0, 0)
+        budget = latest_event(folder / "events.jsonl", lambda event: event["event"] == "budget")
+        spent = int(budget["tokens"]) if budget else 0
         if spent >= tokens:
             return (
                 f"training.tokens = {tokens}: {island} has finished its budget of {spent:,} tokens; give more tokens "

@@ -32,7 +32,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.ownership import STATE, owner_of
 from torchtitan_diloco.island import frozen
-from torchtitan_diloco.observe.reading import EventTail, read_state
+from torchtitan_diloco.observe.reading import latest_event, read_state
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.stored import island_folders, load_hub_state
 from torchtitan_diloco.outer.digest import Checksum
@@ -271,10 +271,10 @@ def _island_folders(run: Path, config: RunConfig, island: int | None, required: 
 
 def _saved_in(island: Path) -> Path | None:
     """Return the folder of the last checkpoint in an island's event log, for a run whose configuration is not at hand."""
-    paths = [e.get("path") for e in EventTail(island / "events.jsonl").read() if e["event"] == "checkpoint"]
-    if not (paths and paths[-1]):
+    saved = latest_event(island / "events.jsonl", lambda event: event["event"] == "checkpoint")
+    if not (saved and saved.get("path")):
         return None
-    folder = Path(paths[-1]).parent
+    folder = Path(saved["path"]).parent
     # The run may have been moved, or started in another working directory.
     below = (island / folder.relative_to(parent) for parent in folder.parents if parent.name == island.name)
     return next(filter(Path.is_dir, below), folder if folder.is_absolute() else None)

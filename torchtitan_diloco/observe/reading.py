@@ -3,7 +3,8 @@
 import json
 import math
 from bisect import insort
-from collections.abc import Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -68,6 +69,17 @@ class EventTail:
         complete = block[: complete_length(block)]
         self._offset += len(complete)
         return complete.splitlines()
+
+
+def latest_event(path: Path, matches: Callable[[Event], bool]) -> Event | None:
+    """Return the last event of a log that ``matches``. The time grows with its distance from the end, not with the log."""
+    size = path.stat().st_size if path.exists() else 0
+    nbytes = _BLOCK
+    while True:
+        found = deque(filter(matches, EventTail(path, nbytes).read()), maxlen=1)
+        if found or nbytes >= size:
+            return found[0] if found else None
+        nbytes *= 8
 
 
 def run_events(run: Path) -> Iterator[dict[str, Any]]:

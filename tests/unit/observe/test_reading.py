@@ -277,3 +277,15 @@ def test_a_wait_keeps_its_remedy_and_leaves_out_its_progress(tmp_path):
     report(trace, Waiting("the hub", 0.0, "wrong token; copy the new one").more("at a:1").more("so far 1 MB"))
     trace.close()
     assert read_island(tmp_path).waiting == "the hub (wrong token; copy the new one)"
+
+
+def test_the_latest_event_of_a_kind_is_sought_from_the_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(reading, "_BLOCK", 200)
+    log = tmp_path / "events.jsonl"
+    assert reading.latest_event(log, bool) is None
+    log.write_text("".join(json.dumps({"event": "start", "step": step}) + "\n" for step in range(1000)))
+    for step in (0, 500, 999):
+        assert reading.latest_event(log, lambda event, step=step: event["step"] <= step)["step"] == step
+    seen = []
+    assert reading.latest_event(log, lambda event: not seen.append(event))["step"] == 999 and len(seen) < 10
+    assert reading.latest_event(log, lambda event: event["event"] == "end") is None
