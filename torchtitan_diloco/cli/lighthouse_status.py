@@ -14,7 +14,7 @@ from torchtitan_diloco.config.validation.placeholders import placeholder_warning
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.net.mark_keeper import FILE, MarkKeeper
 from torchtitan_diloco.net.mark_status import marks_status
-from torchtitan_diloco.net.run_marks import name_digest, parse, replica_ids
+from torchtitan_diloco.net.run_marks import marks_of_run, replica_ids
 from torchtitan_diloco.observe.summary.stored import LIGHTHOUSE_ALERT
 
 TIMEOUT_S = 5.0
@@ -55,7 +55,7 @@ def read_status(config: RunConfig) -> dict[str, Any]:
             f"{folder} has neither an island's folder nor {FILE}, and no Lighthouse answers at lighthouse.address = "
             f"{config.lighthouse.address}; run `status` at a site that has trained, or on the Lighthouse's host"
         ) from None
-    marks = parse(" ".join(replicas)).get(name_digest(config.job.name), [])
+    marks = marks_of_run(replicas, config.job.name)
     sites = dict.fromkeys(config.island_ids, "") | {table.id: table.site for table in config.islands}
     alerts = []
     with suppress(OSError):

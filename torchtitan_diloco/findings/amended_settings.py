@@ -101,7 +101,10 @@ class Amended:
 
     def _refusal(self, fact: str, remedy: str) -> Finding:
         if self.may_be_behind:
-            return Finding(f"{fact}, unless another site has amended it since this site's checkpoint", remedy)
+            return Finding(
+                f"{fact}, unless another site has amended it and this machine has yet to learn of that",
+                remedy,
+            )
         return Finding(fact, remedy, severity="error")
 
     def _is_edited(self, key: str, value: Any, before: RunConfig | None) -> bool:

@@ -58,7 +58,7 @@ from torchtitan_diloco.island.resume_rules import (
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_queries import requests_at
-from torchtitan_diloco.net.run_marks import name_digest, parse
+from torchtitan_diloco.net.run_marks import marks_of_run
 from torchtitan_diloco.net.run_terms import fetch_terms
 from torchtitan_diloco.observe.requests import asked
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
@@ -77,6 +77,8 @@ _PARTITION = ("model.", "semi_sync.fragment", "semi_sync.module_fqns_per_fragmen
 Settings = Mapping[str, Any]
 Described = Mapping[str, Any]
 """The JSON of a hub's state, or of a checkpoint's outer state."""
+Requests = dict[str, dict[str, Any]]
+"""The changes that each requested amendment makes, by its id."""
 
 
 def counts_tables(resolved: Resolved) -> bool:
@@ -117,7 +119,8 @@ def run_findings(
         except UserError as error:  # the hub may be about to restart with this file
             yield Finding(str(error), "jobs cannot train until that is corrected")
     checkpoint = resumed_checkpoint(config) if at_site else None
-    if not (hub or checkpoint or _marked_requests(config)):
+    marked = _marked_requests(config)
+    if not (hub or checkpoint or marked):
         return
     corpora = _corpora(config) if at_site else {}
     if checkpoint and checkpoint[1].settings:
@@ -134,7 +137,7 @@ def run_findings(
     with suppress(*_MALFORMED):
         folder, record = checkpoint or (None, ModelRecord({}))
         before = msgspec.convert(record.settings, RunConfig) if record.settings else None
-        yield from _amended(config, hub, folder, corpora).findings(before, resolved.path)
+        yield from _amended(config, hub, folder, corpora, marked).findings(before, resolved.path)
 
 
 def config_in_effect(config: RunConfig) -> RunConfig:
@@ -142,7 +145,8 @@ def config_in_effect(config: RunConfig) -> RunConfig:
     with suppress(UserError, *_MALFORMED):
         checkpoints = filter(None, map(resumed_checkpoint, (config, *island_configs(config))))
         folder, _ = next(checkpoints, (None, None))
-        return _amended(config, hub_state(config), folder, _corpora(config)).as_config()
+        marked = _marked_requests(config)
+        return _amended(config, hub_state(config), folder, _corpora(config), marked).as_config()
     return config
 
 
@@ -150,7 +154,9 @@ def _is_of_run(hub: Described, config: RunConfig) -> bool:
     return bool(hub and hub["terms"]["run_id"] == config.job.name and config.semi_sync.traits.shared_anchor)
 
 
-def _amended(config: RunConfig, hub: Described, checkpoint: Path | None, corpora: Identities) -> Amended:
+def _amended(
+    config: RunConfig, hub: Described, checkpoint: Path | None, corpora: Identities, marked: Requests
+) -> Amended:
     """Gather the amendments. Pending requests count, so that a file passes once `amend` has asked for its values."""
     adopted: tuple[Amendment, ...] = ()
     pending = asked(island_folder(config))
@@ -162,7 +168,7 @@ def _amended(config: RunConfig, hub: Described, checkpoint: Path | None, corpora
         pending |= {each["id"]: each["changes"] for each in entries if each["status"] == "pending"}
     elif checkpoint and (snapshot := read_snapshot(checkpoint, 0)):
         adopted = agreed_in(snapshot.outer)
-    elif marked := _marked_requests(config):
+    elif marked:
         # The marks may be those of a run that the user is about to repeat.
         return Amended(config, (), marked | pending, may_be_behind=True)
     # A rollback undoes amendments, but only once the island's next job has followed it.
@@ -178,9 +184,9 @@ def _amended(config: RunConfig, hub: Described, checkpoint: Path | None, corpora
     return Amended(config, adopted, pending, names, may_be_behind)
 
 
-def _marked_requests(config: RunConfig) -> dict[str, dict[str, Any]]:
+def _marked_requests(config: RunConfig) -> Requests:
     """Return the amendments that the Lighthouse has stored on this machine, without budgets, which a file may raise."""
-    marks = parse(" ".join(MarkKeeper(run_folder(config)).load())).get(name_digest(config.job.name), [])
+    marks = marks_of_run(MarkKeeper(run_folder(config)).load(), config.job.name)
     requests = requests_at(marks, max((mark.generation for mark in marks), default=0))
     return {name: {key: each[key] for key in each.keys() - {TOKENS}} for name, each in requests.items()}
 

@@ -93,6 +93,11 @@ def parse(text: str) -> dict[str, list[Mark]]:
     return {name: current(marks) for name, marks in found.items()}
 
 
+def marks_of_run(replicas: Iterable[str], run_id: str) -> list[Mark]:
+    """Return one run's marks among a Lighthouse's replica ids."""
+    return parse(" ".join(replicas)).get(name_digest(run_id), [])
+
+
 def current(marks: list[Mark]) -> list[Mark]:
     """Keep each island's latest mark of each kind, unless its run has been repeated since."""
     replaces = max((mark.replaces for mark in marks), default=0)

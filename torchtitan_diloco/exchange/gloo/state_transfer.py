@@ -136,9 +136,8 @@ class StateTransfer:
         me = self._connection.membership.describe().island  # during an outage, its own entry is out of date
         logged = False
         while not deadline.expired and not self._stop.is_set():
-            if not (
-                behind := [each for each in self._connection.behind(self._connection.known) if each != me]
-            ):
+            behind = [each for each in self._connection.behind(self._connection.known) if each != me]
+            if not behind:
                 return
             if not logged:
                 logged = True
