@@ -57,7 +57,7 @@ class Resolved:
                 [
                     f"{self.path}: model.name, model.flavor: neither is given, and job.base is not set; choose which "
                     f'model to train, for instance [model] name = "{self.config.model.name}", flavor = '
-                    f'"{self.config.model.flavor}"'
+                    f'"{self.config.model.flavor}", or name your own config function with job.base = "module:function"'
                 ]
             )
         return self

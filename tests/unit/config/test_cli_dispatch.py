@@ -129,7 +129,8 @@ def test_a_file_that_names_no_model_is_not_trained_with_the_default_one(
     file.write_text("[training]\nsteps = 3\n")
     sentence = (
         f"error: {file}: model.name, model.flavor: neither is given, and job.base is not set; choose which model to train, "
-        'for instance [model] name = "llama3", flavor = "debugmodel"\n'
+        'for instance [model] name = "llama3", flavor = "debugmodel", or name your own config function with '
+        'job.base = "module:function"\n'
     )
     for command in ("validate", "run"):
         assert cli.dispatch([command, str(file)]) == 2

@@ -55,6 +55,7 @@ logger = logging.getLogger(__name__)
 View = list[Peer]
 RETRY_S = 0.5
 LOOK_S = 0.05  # short, because peers keep training
+NO_QUORUM = "the Lighthouse has yet to form a quorum; after an island's stop, that takes lighthouse.heartbeat_timeout_s"
 
 
 def holders(peers: View) -> View:
@@ -554,6 +555,8 @@ class Rendezvous:
             why = f"islands present: {', '.join(str(p.island) for p in peers) or 'none'}"
             if membership.lost_since is not None:
                 why += f"; lighthouse.address = {membership.address} does not answer"
+            elif not peers:
+                why = NO_QUORUM
             goal = what if isinstance(what, str) else what(peers)
             islands = tuple(whom(peers))
             self._note(
