@@ -96,14 +96,13 @@ class HubIsland:
             transport, self.wire.merge,
         )  # fmt: skip
 
-    def join(self, **more: Any) -> Joined:
+    def join(self) -> Joined:
         hello = Hello(
             self.island, self.incarnation, self.started, RUN, self.islands,
             settings_of(self.islands, self.codec, self.steps)
             | {"transport.kind": self.transport_kind, "semi_sync.found": self.found},
             0,
             found=self.found,
-            **more,
         )  # fmt: skip
         joined = self.transport.join(hello, self.state)
         self.heals += len(joined.heals)

@@ -22,6 +22,9 @@ def missing_tool() -> str:
         return (
             f"the stub CUDA driver needs Linux and PyTorch's build for CUDA 13, not torch {torch.__version__}"
         )
+    for package in ("nvidia-cuda-runtime", "triton"):
+        if not any(metadata.distributions(name=package)):
+            return f"the stub CUDA driver needs the headers of the package {package}"
     if shutil.which(COMPILER) is None:
         return f"the stub CUDA driver needs a C compiler ({COMPILER})"
     return "" if (PYTHON_HEADERS / "Python.h").exists() else "Triton needs Python's headers"

@@ -16,6 +16,7 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from torch._dynamo.utils import counters
 
 from harness.absent_ranks import gather_fsdp_boxes
 from torchtitan_diloco.config.load import load_config
@@ -58,5 +59,5 @@ if __name__ == "__main__":
     become_first_rank(int(sys.argv[1]))
     train(sys.argv[2], sys.argv[3:])
     peaks = {"tensors": torch.cuda.max_memory_allocated(), "reserved": torch.cuda.max_memory_reserved()}
-    Path("peaks.json").write_text(json.dumps(peaks))
+    Path("peaks.json").write_text(json.dumps(peaks | {"compiled_graphs": counters["stats"]["unique_graphs"]}))
     dist.destroy_process_group()

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 import torch
 
@@ -23,9 +23,6 @@ from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.registry import TRANSPORT, Registry
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
-
-if TYPE_CHECKING:
-    from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 
 
 class Merge(Protocol):
@@ -217,7 +214,7 @@ class Hello:
         together: One launcher starts all of the run's islands, so they wait for each other as in a new run.
         lost_checkpoints: If the island's checkpoints are gone, the error to raise rather than supply the run's state.
         restored_standing: The ``OuterState.standing`` of the checkpoint that this job has loaded, or 0.
-        weights_at, tokens_ahead, was_queued, early_download: See ``Setup``.
+        weights_at, tokens_ahead, was_queued: See ``Setup``.
     """
 
     island: int
@@ -240,7 +237,6 @@ class Hello:
     weights_at: tuple[int, ...] = ()
     tokens_ahead: Callable[[], int] = int
     was_queued: Callable[[float], bool] = lambda when: False
-    early_download: "EarlyDownload | None" = None
 
     @property
     def member(self) -> Member:

@@ -86,6 +86,7 @@ def check_memory(stub_gpus, tmp_path):
             f"reserved {peaks['reserved'] / 1e9:.1f} GB of {allowed / 1e9:.1f}"
         )
         assert 0.5 * tensors < peaks["tensors"] < tensors
+        assert peaks["compiled_graphs"] or not job.config.compile.enable
 
     return check
 

@@ -11,6 +11,7 @@ from harness.real_run import LocalRun, local_run
 from tests.cuda_stub import build
 from tests.helpers import fork_server
 from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco.titan.version import V04
 
 # The run never reaches its last step, so nothing depends on how fast it is stopped.
 FILE = """
@@ -103,4 +104,7 @@ def test_two_ranks_train_save_and_resume(path, settings, two_gpus, corpus, tmp_p
         assert by_rank["0"] == by_rank["1"], f"NCCL would hang on {channel}"
     used = {call.split()[0] for by_rank in channels.values() for call in by_rank["0"]}
     assert used >= {"all_gather", "reduce_scatter", "all_reduce", "transfer"}  # Muon makes the transfers
-    assert any(Path(two_gpus["TRITON_CACHE_DIR"]).rglob("*flex_attention_backward*.cubin"))
+    # The cases share the cache of kernels, so only the log shows that this one has compiled its blocks.
+    assert V04 or "Compiling each TransformerBlock" in run.logs()
+    for kernel in ("flex_attention_backward", "silu_backward"):
+        assert any(Path(two_gpus["TRITON_CACHE_DIR"]).rglob(f"*{kernel}*.cubin"))
