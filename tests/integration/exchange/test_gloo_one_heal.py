@@ -1,9 +1,9 @@
 """Over real sockets each joiner heals exactly once, and nobody in steady state: three, four and five islands."""
 
+import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,7 +17,7 @@ from torchtitan_diloco.config.schema.diloco import (
 )
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 
-EVERY, STEPS, PACE_S = 4, 48, 0.05
+EVERY, PACE_S = 4, 0.05
 
 
 class Paced(Learner):
@@ -45,10 +45,16 @@ def test_each_joiner_heals_once_and_nobody_else(
 
     late = islands - 1
     founders = [learner(i) for i in range(late)]
+    last_step = math.inf  # a joiner would wait forever for founders that had stopped training
+
+    def train_on(founder: Paced) -> None:
+        while founder.step < last_step:
+            founder.train(founder.step + 1)
+
     with ThreadPoolExecutor(islands) as pool:
         for joined in [pool.submit(island.join) for island in founders]:
             joined.result(timeout=30)
-        training = [pool.submit(partial(island.train, STEPS)) for island in founders]
+        training = [pool.submit(train_on, island) for island in founders]
         while founders[0].outer.slot == 0:  # until then all hold what they began with
             time.sleep(PACE_S)
         joiners = []
@@ -59,6 +65,7 @@ def test_each_joiner_heals_once_and_nobody_else(
             pool.submit(joiner.train, joiner.step + 3 * EVERY).result(timeout=30)
             joiner.method.pause()
             joiner.method.leave("drain")
+        last_step = (founders[0].step // EVERY + 3) * EVERY
         for trained in training:
             trained.result(timeout=60)
     assert [len(joiner.events("heal")) for joiner in joiners] == [1, 1]
