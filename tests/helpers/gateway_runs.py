@@ -1,6 +1,7 @@
 """Several islands of real trainers as one case of ``tests.helpers.forked_ranks``."""
 
 import contextlib
+import logging
 import os
 from unittest import mock
 
@@ -62,10 +63,11 @@ def stop_with_landed_slots(trainer, step: int) -> None:
 
 def train_after_slow_load(**case) -> dict:
     """Like ``train``, with a load that outlasts the early download. "downloads" lists what the join still fetches."""
+    logging.basicConfig(level=logging.INFO)
     dcp_load, get, downloads = IslandCheckpointManager.dcp_load, Connection.get, []
 
     def slow_load(self, *arguments, **named):
-        if self.early_download:
+        if self.early_download and self.early_download._thread:
             self.early_download._thread.join()
         dcp_load(self, *arguments, **named)
 

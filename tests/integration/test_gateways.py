@@ -325,7 +325,13 @@ def test_a_state_that_arrives_during_the_load_gives_the_same_run(runs, method):
         runs.add(name, "hub", f"{settings} --training.steps 24", (2, gateways, ""))
         if name != "plain":
             runs.cases[name]["call"] = "tests.helpers.gateway_runs:train_after_slow_load"
+    shutil.copytree(runs.folder / "hub-one", runs.folder / "hub-back")
+    shutil.copytree(runs.island("one"), runs.island("back"))
+    runs.add("back", "hub", f"{settings} --training.steps 16 --checkpoint.load_step 4", (2, 1, ""))
+    runs.cases["back"]["call"] = "tests.helpers.gateway_runs:train_after_slow_load"
     runs.train()
+    is_early = lambda name: "while the checkpoint loads" in (runs.folder / f"{name}.log").read_text()
+    assert is_early("early") and not is_early("back")  # a rollback has no use for the hub's state
     for name in ("early", "sharded"):
         assert facts(runs.folder, name)[0]["downloads"] == []
         assert "step-8 is not used" in (runs.folder / f"{name}.log").read_text()

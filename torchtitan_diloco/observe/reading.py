@@ -28,6 +28,7 @@ NEEDED: Mapping[str, tuple[str, ...]] = {
     "validation": ("step",),
     "rewind": ("step",),
     "amend": ("changes",),
+    "budget": ("tokens", "merged"),
 }
 """Required fields by event kind. Fields in `NUMBERS` must be numeric if present."""
 

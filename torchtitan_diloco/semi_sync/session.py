@@ -128,6 +128,8 @@ class Session:
         setup = self._setup
         self.transport = setup.make_transport(self.wire.merge)
         self.transport.awake = setup.group.awake
+        if isinstance(self.transport, HubTransport):
+            self.transport.early_download = setup.early_download
         self.rejoins += 1
         if self.rejoins and setup.drain.reason:  # the request to stop went to the previous transport
             self.transport.stop()
@@ -183,7 +185,6 @@ class Session:
             restored_standing=self.restored_standing,
             weights_at=setup.weights_at,
             tokens_ahead=setup.tokens_ahead,
-            early_download=setup.early_download,
         )
 
     def _require_latest_model(self, error: str) -> None:

@@ -49,7 +49,7 @@ from torchtitan_diloco.errors import Absent, UserError, unwritable
 from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.observe.rollback_requests import run_folder_of
+from torchtitan_diloco.observe.rollback_requests import has_pending_request, run_folder_of
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.runtime import follow, report_only
 from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
@@ -399,7 +399,10 @@ class IslandCheckpointManager(WarmStart):
 
     def _read_while_downloading(self, folder: Path) -> State | None:
         """Read the outer state, having begun to download the hub's if the checkpoint is outdated."""
-        early = self.early_download
+        # A job that rolls the run back is about to discard the hub's state.
+        island = self.trace.folder if self.trace else None
+        rolls_back = self._choice.goes_back or (island is not None and has_pending_request(island))
+        early = None if rolls_back else self.early_download
         described = self._parts.read(folder, tensors=False) if early else None
         if not (early and described and OUTER in described[0]):
             return self._parts.read(folder, allocate=self.allocate_outer)
@@ -532,6 +535,8 @@ class IslandCheckpointManager(WarmStart):
 
         Raises UserError if the state does not match, is damaged, or is missing though ``required``.
         """
+        if self.early_download:  # it must not map a tensor from its file while ``restore`` reads that tensor
+            self.early_download.stop()
         saved = self._read_outer.pop(step, None)
         if saved is None and self.enable:
             saved = self._parts.read(Path(self._create_checkpoint_id(step)), tensors, allocate)

@@ -69,7 +69,8 @@ class Run:
         return early
 
     def join(self, early):
-        self.late.join(early_download=early)
+        self.late.transport.early_download = early
+        self.late.join()
         assert self.late.state.describe() == self.old.state.describe()
         torch.testing.assert_close(self.late.state.tensors(), self.old.state.tensors(), rtol=0, atol=0)
 
@@ -126,6 +127,17 @@ def test_no_other_download_loses_its_snapshot(run):
         run.load(run.download(island))
         run.old.run(run.old.state.slot + 1)
     assert run.load().hand_over(pytest.fail) is None
+
+
+def test_a_joiner_that_moves_on_from_its_early_snapshot_costs_no_other_reader_its_own(run):
+    snapshots = run.hub.handshake.snapshots
+    run.load(run.download(2))
+    theirs = snapshots._readers[Member(2, "a")]
+    run.old.run(9)
+    early = run.load()
+    run.old.run(10)
+    run.join(early)
+    assert snapshots.tensor(theirs, "anchor.0").numel() == SIZES[0]
 
 
 def test_the_hub_of_another_model_is_left_for_the_join_to_refuse(run):

@@ -63,7 +63,7 @@ class EarlyDownload:
     def start(self, saved: Mapping[str, Any]) -> None:
         """Begin, given the description of the checkpoint's outer state. Only the first call counts."""
         if self._thread is None:
-            self._thread = start_thread("early-download", self._run, saved, on_failure=report_only)
+            self._thread = start_thread("early-download", self._run, saved, on_failure=self._report)
 
     def loaded(self, name: str, tensor: torch.Tensor) -> None:
         """Note a tensor that has been read from the checkpoint."""
@@ -97,6 +97,10 @@ class EarlyDownload:
         except (Unreachable, RequestError, Resumable, UserError, ValueError) as error:
             # A hub of an earlier release ends it too, by answering that it has no such route.
             logger.debug("the early download ends: %s", error)
+
+    def _report(self, error: BaseException) -> None:
+        if not self._is_stopped:  # afterwards, the other gateways may exit during a chunk
+            report_only(error)
 
     def _download(self, link: HubLink, saved: Mapping[str, Any]) -> None:
         reply = link.ask("POST", "/snapshot", PollLog(state_key(saved)).to_json())

@@ -61,10 +61,10 @@ class StateTransfer:
 
         The log does not if the run has been rolled back or overtaken since.
         """
-        self._downloader = downloader
         request = partial(self._request_log, state_key(offer.state))
         if self._session.retry(request, self._connection.deadline()) is not None:
             self._offered = offer
+            self._downloader = downloader
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
         """Catch up with the run, and have the island admitted."""

@@ -14,6 +14,7 @@ from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.connection import Connection
+from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.exchange.hub_client.follower import Follower
 from torchtitan_diloco.exchange.hub_client.http import STREAMS, HubLink, Link
 from torchtitan_diloco.exchange.hub_client.session import Session
@@ -74,6 +75,7 @@ class HubTransport(DecoupledTransport):
     offline_timeout_s = OFFLINE_S
     unmerged_timeout_s = 0.0
     can_return = True  # an incarnation that has left may join again
+    early_download: EarlyDownload | None = None  # for ``join`` to continue
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
@@ -130,10 +132,11 @@ class HubTransport(DecoupledTransport):
         self._may_idle = self._has_own_offline_timeout and not hello.finished
         self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
         self._connection.open(self._connect(hello))
-        early = hello.early_download.hand_over(self._connection.pause) if hello.early_download else None
+        early = self.early_download.hand_over(self._connection.pause) if self.early_download else None
         self._session.join(hello, state)
         if early:
             self._states.continue_download(*early)
+        del early  # if the download is of no use, the next one needs its memory
         joined = self._states.join(hello, state)
         self._was_member = True
         self._has_peers = hello.num_islands > 1 or len(joined.present) > 1

@@ -65,8 +65,10 @@ class PinnedSnapshots:
         self._read[key] = self._now()
         self._readers[reader] = key
         self.early.discard(reader)
+        # A snapshot that its reader has given up goes first, however recently it was read.
+        in_use = set(self._readers.values())
         while len(self._states) > PINNED:
-            del self._states[min(self._states, key=self._read.__getitem__)]
+            del self._states[min(self._states, key=lambda held: (held in in_use, self._read[held]))]
         return key
 
     def done(self, reader: Member) -> None:

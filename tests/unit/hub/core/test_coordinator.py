@@ -315,7 +315,7 @@ def test_a_state_stays_as_it_is_while_a_joiner_reads_it() -> None:
     hub = a_hub(clock)
     talkers = a_run(hub)
     commit(hub, talkers, 0)
-    key = hub.offer_state(talkers[0].member)["key"]
+    key = Talker(hub, 2).join()["key"]
     before = hub.handshake.snapshots.tensor(key, "anchor.0").clone()
     for slot in range(1, 6):
         commit(hub, talkers, slot)
