@@ -23,6 +23,7 @@ from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, Opti
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.hub_client.session import Session
 from torchtitan_diloco.exchange.hub_client.slots import POLL_S
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
@@ -124,6 +125,31 @@ def test_a_replay_with_other_timing_gives_the_same_bits(
     config.outer = OuterConfig(lr=0.1)
     with serving(None, script=script) as hub, pytest.raises(UserError, match="differs from the tape"):
         train(start(config, 60, *[hub.url] * 3, folder=tmp_path / "other"))
+
+
+def test_a_replay_waits_for_an_island_that_is_slow_to_join(start: Start, tmp_path: Path, monkeypatch) -> None:
+    """The first slot merges only island 0, whose delta now arrives before island 1 is admitted."""
+    with serving(None, log_size=1000) as hub:
+        islands = start(config_of(2), 24, hub.url, hub.url)
+        islands[0].run(lambda: islands[0].merges_with(0))
+        recorded = finish(islands)
+    admit = Session.admit
+
+    def slow_admit(session: Session, *arguments: Any, **named: Any) -> Any:
+        if session._hello.island == 1 and not session.admitted:
+            until(lambda: hub._hub.state.slot or hub._hub.rounds._complete(0))
+        return admit(session, *arguments, **named)
+
+    def replay(number: int) -> None:
+        config = config_of(2, {"replay": str(tmp_path)})
+        with closing(Island(config, 24, number, hub.url, tmp_path / "again", pace_s=0)) as island:
+            island.join()
+            island.run()
+            assert torch.equal(island.toy.values(), recorded)
+
+    monkeypatch.setattr(Session, "admit", slow_admit)
+    with serving(None, script=read_script(str(tmp_path))) as hub:
+        together([lambda: replay(0), lambda: replay(1)])
 
 
 def test_a_spool_island_waits_at_the_token_budget_and_a_replay_does_so_too(

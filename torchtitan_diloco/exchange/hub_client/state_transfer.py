@@ -83,7 +83,8 @@ class StateTransfer:
             passes.append(retry(download, deadline))
         admitted = retry(admit, deadline)
         # Peers wait for this island from now on. Slots in progress without it finish before its first offer.
-        while self._passes > 1:
+        # A replay must apply every result at its recorded step.
+        while self._passes > 1 and not hello.settings.get("semi_sync.decoupled.replay"):
             passes.append(retry(download, deadline))
             if passes[-1].settled:
                 admitted = retry(admit, deadline)  # the others have trained on

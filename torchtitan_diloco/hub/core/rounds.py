@@ -13,7 +13,7 @@ from typing import Any
 
 from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.hub.core.grace import grace_s, longest_grace_s
-from torchtitan_diloco.hub.core.membership import MemberEntry
+from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
 from torchtitan_diloco.hub.core.pacing import Pacing
 from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy, SlotFailure
 from torchtitan_diloco.hub.core.screening import Screened, Screening
@@ -390,7 +390,9 @@ class QuorumRounds(RoundPolicy):
         """Whether a slot's grace window may begin. The quorum is waived if no island is missing, and after ``wait_s``."""
         complete = self._complete(round_.slot)
         if self._script is not None:
-            return len(complete) == len(self._script[round_.slot])
+            # An island that was admitted after a merge would begin at a later step than its tape.
+            has_joiners = bool(self._membership.alive(Phase.JOINING))
+            return len(complete) == len(self._script[round_.slot]) and not has_joiners
         if not complete:
             return False
         outliers, deferred = self._screen(round_.slot)
