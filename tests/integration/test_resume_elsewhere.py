@@ -28,7 +28,7 @@ SAVED = [2, 2]
 RESUMED = {"1 of 1": [1], "3 of 1": [1, 1, 1], "2 of 4": [4, 4]}
 
 KILLS = {
-    "while its files are hashed": ("hashed", 9, 4),
+    "while its metadata is hashed": ("hashed", 5, 4),
     "before the seal": ("write_marker", 5, 4),
     "before it has its name": ("publish", 5, 5),
     "while an old one goes": ("set_aside", 3, 5),
