@@ -186,7 +186,7 @@ def test_a_hub_of_0_8_0_refuses_a_new_run_unless_it_keeps_the_outer_step(sites, 
 
 
 def finish(sites: Sites, name: str, flags: str):
-    """Train two islands to the end with `run`, through a hub."""
+    """Train to the end with `run`, through a hub."""
     short = "--semi_sync.found wait_all --training.steps 32 --debug.pace_step_seconds 0"
     words = f"--job.name {name} --transport.kind hub {short} {flags}"
     with local_run(sites.folder, sites.file, *words.split(), name=name) as run:
@@ -206,7 +206,8 @@ def test_a_milestone_and_a_rollback_have_the_averaged_variance(sites, tmp_path):
 
 
 def test_a_replay_keeps_the_rule_of_its_run_and_a_branch_averages(sites):
-    decoupled = "--semi_sync.method decoupled"
+    # A second island could miss the first slot of these short runs, and such a run cannot be replayed.
+    decoupled = "--semi_sync.method decoupled --semi_sync.num_islands 1"
     stepped = finish(sites, "stepped", f"{decoupled} --island.buffers outer_step")
     origin = stepped.island(0) / "checkpoint/step-32"
     branch = f"{decoupled} --checkpoint.initial_load_path {origin}"
