@@ -14,6 +14,7 @@ from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.exchange.hub_client.http import HubLink
+from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import StateStorage
@@ -42,7 +43,7 @@ class Run:
         get = HubLink.get
 
         def listed_get(link, path, into, moved):
-            if path.startswith("/state"):
+            if into.nbytes == 4 * SIZES[0]:  # results are smaller
                 if self.cut_after == len(self.tensors):
                     self.cut_after = None
                     raise Resumable("the checkpoint is loaded")
@@ -96,6 +97,18 @@ def test_the_join_finishes_the_same_snapshot_although_the_run_has_moved_on(run, 
 
     run.late.transport._states.continue_download = after_a_tick
     run.join(early)
+    assert len(run.tensors) == len(set(run.tensors)) == TENSORS
+
+
+@pytest.mark.slow
+def test_a_hub_with_workers_serves_the_early_download_too(tmp_path, monkeypatch):
+    with serving(tmp_path, pool=PoolConfig(1)) as hub, ExitStack() as stack:
+        run = Run(hub, stack, monkeypatch)
+        run.cut_after = 3
+        early = run.load()
+        assert len(run.tensors) == 3
+        run.old.run(13)
+        run.join(early)
     assert len(run.tensors) == len(set(run.tensors)) == TENSORS
 
 
