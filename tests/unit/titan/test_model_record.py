@@ -81,7 +81,6 @@ CHANGES = [
     ("name", "qwen3", "model.name"),
     ("flavor", "1B", "model.ffn_dim"),
     ("flavor", "debugmodel_flex_attn", ""),
-    ("flavor_version", "0.3", ""),
     ("hf_assets_path", lambda folder: swap_tokens(save_tokenizer(folder)), "tokenizer.vocabulary"),
     ("hf_assets_path", lambda folder: save_tokenizer(folder, eos_token=BOS), "tokenizer.eos_token"),
     ("hf_assets_path", lambda folder: save_tokenizer(folder, bos_token=None), "tokenizer.bos_token"),
@@ -109,9 +108,10 @@ CHANGES = [
 
 
 def test_every_model_setting_has_a_case() -> None:
-    # The converters choose kernels for the same weights, and need GPUs. The next two have tests below.
-    # `hf_fields` needs a model that `transformers` builds, so test_hf_models.py changes it.
-    tested = {key for key, *_ in CHANGES} | {"converters", "freeze", "expert_bias", "hf_fields"}
+    # The converters choose kernels for the same weights, and need GPUs. The other two have tests below.
+    tested = {key for key, *_ in CHANGES} | {"converters", "freeze", "expert_bias"}
+    # These need other models, so test_hf_models.py and v04/test_own_code.py change them.
+    tested |= {"hf_fields", "flavor_version"}
     assert tested == {field.name for field in fields(ModelConfig)}
 
 

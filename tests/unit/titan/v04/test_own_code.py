@@ -23,6 +23,7 @@ from tests.helpers import held_out_run, team_project, tiny
 from tests.helpers.team_project import ALONE, island_config, train_island
 from torchtitan_diloco import assets, cli, configure
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.v04 import cpu as kernels
 from torchtitan_diloco.titan.v04 import differences
@@ -220,6 +221,19 @@ def test_only_a_run_of_an_earlier_release_keeps_the_flavor_of_03(settings, flags
     config = island_config(*flags)
     assert (config.model.norm.eps == function().model.norm.eps) == (version == "installed")
     assert json.dumps(config.recorded_settings["model"]["flavor_version"]) == f'"{version}"'
+
+
+def test_a_checkpoint_refuses_the_flavor_of_another_version(monkeypatch):
+    def function():
+        return replace(
+            deepseek_v3_debugmodel(), hf_assets_path="bundled:bpe2048", dataloader=Counting.Config()
+        )
+
+    team_project.register(monkeypatch, function, f"{ALONE}checkpoint.enable = true")
+    small = ("--training.local_batch_size=1", "--training.seq_len=16")
+    train_island(*small, "--training.steps=2")
+    with pytest.raises(UserError, match=r"holds another model: model\.eps was 1e-06 and is 1e-05"):
+        train_island(*small, "--training.steps=4", "--model.flavor_version=0.3")
 
 
 class Counted(optim.Optim):
