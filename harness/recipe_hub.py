@@ -77,7 +77,7 @@ def measure_hub(config: RunConfig, rounds: int) -> dict[str, Any]:
     spec.merger()
     warm_up()  # compiles the kernels before anything is timed
     parameters, whole = sum(spec.sizes), load_config(RECIPE).config
-    backlog_mb = round(whole.syncer.write_backlog_mb * parameters / parameter_count(whole))
+    backlog_mb = round(whole.hub.write_backlog_mb * parameters / parameter_count(whole))
     with tempfile.TemporaryDirectory() as name:
         folder = HubFolder(Path(name))
         folder.create(spec.run_id, ["localhost"], 29520, spec.islands, days=30)

@@ -11,7 +11,7 @@ import tomli_w
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.fields import display_name, get
+from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 
 Settings = dict[str, Any]
@@ -35,9 +35,7 @@ def recipe_tables(file: Path) -> dict[str, Any]:
     resolved = load_config(file)
     tables = tomllib.loads(file.read_text())
     del tables["job"]["edition"]
-    return with_settings(
-        tables, {display_name(key): get(resolved.config, key) for key in sorted(resolved.from_edition)}
-    )
+    return with_settings(tables, {key: get(resolved.config, key) for key in sorted(resolved.from_edition)})
 
 
 def run_config(settings: Mapping[str, Any], base: Mapping[str, Any] | None = None) -> RunConfig:

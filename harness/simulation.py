@@ -159,7 +159,7 @@ class RatedLink(Way):
     def transport(self, island: IslandConfig, merge: Any) -> HubTransport:
         simulation = self.deployment
         config = self._planned.config
-        beats = replace(config.lighthouse, heartbeat_interval_s=config.syncer.heartbeat_timeout_s / 3)
+        beats = replace(config.lighthouse, heartbeat_interval_s=config.hub.heartbeat_timeout_s / 3)
         transport = HubTransport(island, beats, replace(config.transport, urls=["virtual"]), merge)
         transport.connect = lambda hello: Connection(self, hello.member)
         decode = merge.decode
@@ -204,7 +204,7 @@ class Simulation(VirtualDeployment):
     ) -> None:
         changes = ", ".join(f"{key} = {json.dumps(value)}" for key, value in overrides.items())
         self._description = f"{file.stem}, {hardware}, overrides: {changes or 'none'}"
-        settings = {key.replace("hub.", "syncer."): value for key, value in overrides.items()}
+        settings = dict(overrides)
         self.scenario = scenario = _planned(file, hardware).changed(settings)
         self.config = scenario.config
         if any(island.config.transport.kind != "hub" for island in scenario.islands):
@@ -212,7 +212,7 @@ class Simulation(VirtualDeployment):
         self.plan = timing.predict(scenario)
         self.fragments = fragment_count(self.config.semi_sync)
         self.scale = scenario.parameters / (self.fragments * VALUES)
-        self.log_size = self.config.syncer.result_log_size
+        self.log_size = self.config.hub.result_log_size
         self.merged: list[Merged] = []
         self.rejoins: list[Join] = []
         self.alerts: dict[str, float] = {}
@@ -305,7 +305,7 @@ class Simulation(VirtualDeployment):
     # ---- the hub, which acts when its routes would ------------------------------------------------------------------
 
     def _new_hub(self) -> Hub:
-        options = self.config.syncer
+        options = self.config.hub
         disk = DiskPolicy(save_interval_s=options.save_interval_s)
         return Hub(Timeouts.of(options), self.disk, self.clock.monotonic, log=self.disk.log, disk=disk)
 

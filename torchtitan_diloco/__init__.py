@@ -2,6 +2,6 @@
 
 from torchtitan_diloco import _compat
 
-__version__ = "0.9.0"
+__version__ = "1.0.0"
 
 _compat.install()

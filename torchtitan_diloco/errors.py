@@ -4,7 +4,7 @@ import errno
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing|file write failed|unexpected pos \d+ vs \d+")
 """Messages of torch 2.14.1's zip writer for a failed write, which omit the cause.
@@ -89,6 +89,25 @@ class NotLearning(Rejected):
 
 class HubRefusal(UserError):
     """The hub rejects this island, or the island distrusts the hub. The settings of either one may be wrong."""
+
+
+class OtherRelease(Unanswered):
+    """The hub or a peer has another protocol number. A job keeps its chain, because an upgrade ends that."""
+
+
+class OtherDefaults(UserError):
+    """The run began with other defaults. The island reads its file again with them, and joins once more.
+
+    Attributes:
+        defaults: The run's ``outer.defaults.RunDefaults``.
+    """
+
+    def __init__(self, defaults: Any) -> None:
+        super().__init__(defaults)  # so that the error survives pickling between ranks
+        self.defaults = defaults
+
+    def __str__(self) -> str:
+        return "the run began with other defaults than this island has; load the island's file with those"
 
 
 class RunRepeated(UserError):

@@ -42,7 +42,7 @@ class Bucket:
         (folder / "rclone.conf").touch()
 
     def remote(self, path: str = "site") -> str:
-        """Return a folder of the bucket as `mirror` and [[syncer.mirrors]] name it."""
+        """Return a folder of the bucket as `mirror` and [[hub.mirrors]] name it."""
         return f"rclone:{NAME}:{BUCKET}/{path}"
 
     @property

@@ -56,7 +56,7 @@ class HubProcess:
                 str(self._folder / "run.toml"),
                 *self._more,
             ),
-            *("--syncer.bind", f"{self._host}:{self.port}", "--port-file", str(port_file)),
+            *("--hub.bind", f"{self._host}:{self.port}", "--port-file", str(port_file)),
         ]
         with open(self.log, "ab") as log:
             environment = {**os.environ, "PYTHONPATH": str(REPO), "OMP_NUM_THREADS": "1"}

@@ -69,8 +69,8 @@ def test_two_islands_gain_a_third_lose_the_first_and_end_at_the_budget(tmp_path,
             "torchtitan_diloco",
             "syncer",
             "hub.toml",
-            "--syncer.workers=1",
-            f"--syncer.bind=127.0.0.1:{port}",
+            "--hub.workers=1",
+            f"--hub.bind=127.0.0.1:{port}",
         ]
         log = stack.enter_context((hub / "log").open("w"))
         server = stack.enter_context(

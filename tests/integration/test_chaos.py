@@ -78,7 +78,7 @@ def tried(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[Tr
     (cwd / "plan.toml").write_text(PLAN)
     arguments = (
         *("--plan", str(cwd / "plan.toml"), "--transport.kind", "hub", "--training.steps", "2000"),
-        *("--debug.pace_step_seconds", "0.2", "--syncer.heartbeat_timeout_s", "3"),
+        *("--debug.pace_step_seconds", "0.2", "--hub.heartbeat_timeout_s", "3"),
         *("--semi_sync.fragments", "2", "--semi_sync.overlap", "1"),
     )
     with local_run(cwd, write_config(cwd, corpus), *arguments, command="chaos") as run:

@@ -26,7 +26,7 @@ def test_other_islands_do_not_wait_for_a_frozen_rank(
     arguments = (
         *("--islands", "2", "--ranks", "1,2", "--transport.kind", kind, "--training.steps", "100000"),
         *("--semi_sync.fragments", str(fragments)),
-        *("--debug.pace_step_seconds", str(PACE_S), "--syncer.heartbeat_timeout_s", str(HEARTBEAT_S)),
+        *("--debug.pace_step_seconds", str(PACE_S), "--hub.heartbeat_timeout_s", str(HEARTBEAT_S)),
     )
     with local_run(tmp_path, write_config(tmp_path, corpus), *arguments) as run:
         run.until_step(12)

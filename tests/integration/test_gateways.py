@@ -348,7 +348,7 @@ def test_killing_the_second_gateway_in_mid_slot_loses_no_committed_state(runs):
     flags = (
         f"{SMALL} --islands 1 --ranks 2 --island.gateways 2 --transport.kind hub --training.steps 32 --semi_sync.fragments 2 "
         "--semi_sync.overlap 3 --checkpoint.interval 16 --checkpoint.async_mode async --transport.max_rate 5 "
-        "--syncer.heartbeat_timeout_s 10"
+        "--hub.heartbeat_timeout_s 10"
     )
     with local_run(runs.folder, runs.folder / "trial.toml", *flags.split()) as run:
         run.until(lambda: run.events(0, "checkpoint") and run.step(0) >= 22)

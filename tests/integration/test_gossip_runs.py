@@ -51,7 +51,7 @@ def test_islands_of_different_sizes_train_to_one_model(tmp_path, corpus):
     arguments = (
         "--ranks 1,2 --model.n_layers 1 --transport.kind hub --semi_sync.method gossip --semi_sync.codec.wire bf16 "
         "--semi_sync.gossip.mix2_subset auto --semi_sync.gossip.js_probe_every 2 --metrics.enable_tensorboard "
-        "--lighthouse.heartbeat_timeout_s 60 --syncer.heartbeat_timeout_s 60"
+        "--lighthouse.heartbeat_timeout_s 60 --hub.heartbeat_timeout_s 60"
     )
     with local_run(tmp_path, write_config(tmp_path, corpus), *arguments.split()) as run:
         assert run.end(400) == 0, run.output + run.errors

@@ -11,11 +11,11 @@ from torchtitan_diloco.observe.views.status import run_status
 CASES = {
     "gossip": "--semi_sync.method gossip --transport.kind hub --model.n_layers 1",
     "pipeline": "--islands 1 --ranks 2 --parallelism.pipeline_parallel_degree 2 --training.local_batch_size 2 "
-    "--transport.kind spool --transport.dir {spool} --syncer.spools {spool}",
+    "--transport.kind spool --transport.dir {spool} --hub.spools {spool}",
 }
 COMMON = (
     "--training.steps 10 --metrics.enable_tensorboard --lighthouse.heartbeat_timeout_s 60 "
-    "--syncer.heartbeat_timeout_s 60"
+    "--hub.heartbeat_timeout_s 60"
 )
 
 

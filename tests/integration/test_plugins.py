@@ -17,7 +17,7 @@ from torchtitan_diloco.outer.registry import OUTER, TRANSPORT
 
 SMALL = (
     "--model.n_layers 1 --model.dim 32 --model.n_heads 4 --model.n_kv_heads 2 --model.ffn_dim 48 "
-    "--lighthouse.heartbeat_timeout_s 60 --syncer.heartbeat_timeout_s 60"
+    "--lighthouse.heartbeat_timeout_s 60 --hub.heartbeat_timeout_s 60"
 )
 NOISY = """
 import os
@@ -91,7 +91,7 @@ def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path
 
     # Island 1 has lost its latest checkpoint, and the hub now merges on a worker.
     shutil.rmtree(run.island(1) / "checkpoint" / "step-20")
-    run = train(tmp_path, config, f"{flags} --training.steps 40 --syncer.workers 1", "quickstart")
+    run = train(tmp_path, config, f"{flags} --training.steps 40 --hub.workers 1", "quickstart")
     assert (len(heals(run, 0)), len(heals(run, 1))) == (0, 1) and len(run.common_digests()) >= 16
     losses = [event["loss"] for event in run.events(0, "validation")]
     assert len(losses) >= 4 and losses[-1] < losses[1] < losses[0] and losses[-1] < losses[0] - 0.3
@@ -111,7 +111,7 @@ def test_a_plugin_transport_carries_a_decoupled_muon_run_with_three_gateways(tmp
     write_package(tmp_path, OUTER, "muon", FILES["outer_muon.py"])
     write_package(tmp_path, TRANSPORT, "staged", FILES["tunnel_transport.py"] + STAGED)
     config, port = write_config(tmp_path, corpus), free_port()
-    serve = ("serve", config, "--syncer.bind", f"127.0.0.1:{port}")
+    serve = ("serve", config, "--hub.bind", f"127.0.0.1:{port}")
     flags = (
         f"--transport.kind staged --transport.options.port {port} --transport.urls http://127.0.0.1:{port} "
         "--semi_sync.method decoupled --semi_sync.fragments 2 --semi_sync.outer.name muon --islands 1 --ranks 3 "
@@ -158,9 +158,7 @@ def test_a_rule_whose_bits_differ_everywhere_neither_breaks_nor_forks_the_run(tm
 @pytest.mark.parametrize("workers", [0, 1])
 def test_an_error_in_the_step_stops_the_run_and_names_its_line(tmp_path, corpus, workers):
     write_package(tmp_path, OUTER, "noisy", NOISY + "    raise KeyError('a mistake of the author')\n")
-    flags = (
-        f"{SMALL} --semi_sync.outer.name noisy --transport.kind hub --islands 1 --syncer.workers {workers}"
-    )
+    flags = f"{SMALL} --semi_sync.outer.name noisy --transport.kind hub --islands 1 --hub.workers {workers}"
     with local_run(tmp_path, write_config(tmp_path, corpus), *flags.split()) as run:
         assert run.end(900) == 2, run.output + run.errors
     assert re.search(r"a mistake of the author.* at .*noisy_plugin\.py:9", run.errors), run.errors

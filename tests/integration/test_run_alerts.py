@@ -15,7 +15,7 @@ from torchtitan_diloco.cli import dispatch
 
 def test_a_run_whose_islands_all_diverge_fails_and_keeps_its_milestones(tmp_path, corpus, capsys):
     settings = (
-        "--optimizer.lr 3.0 --transport.kind hub --syncer.save_every 100 --milestones.interval 10 "
+        "--optimizer.lr 3.0 --transport.kind hub --hub.save_every 100 --milestones.interval 10 "
         "--data.held_out 0.002 --validation.enable --validation.freq 10 --semi_sync.guard.loss_rise 0"
     )
     with local_run(tmp_path, write_config(tmp_path, corpus), *settings.split()) as run:

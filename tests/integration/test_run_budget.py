@@ -49,7 +49,7 @@ def test_streaming_over_gloo_ends_at_the_budget_and_continues_with_a_higher_one(
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 def test_over_a_spool_the_run_ends_at_the_budget(tmp_path, corpus, method):
     spool = tmp_path / "spool"
-    flags = f"{COMMON} --transport.kind spool --transport.dir {spool} --syncer.spools {spool}"
+    flags = f"{COMMON} --transport.kind spool --transport.dir {spool} --hub.spools {spool}"
     flags += f" --semi_sync.method {method} --debug.pace_step_seconds 1"
     with local_run(
         tmp_path, write_config(tmp_path, corpus), *flags.split(), "--training.tokens", "2e3"

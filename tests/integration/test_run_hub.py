@@ -34,7 +34,7 @@ def hubbed(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[H
     arguments = (
         *("--transport.kind", "hub", "--training.steps", "150", "--debug.pace_step_seconds", str(PACE_S)),
         *("--semi_sync.fragments", "2", "--semi_sync.overlap", "1", "--semi_sync.codec.wire", "int8"),
-        *("--semi_sync.codec.error_feedback", "--syncer.save_every", "7", "--syncer.workers", "2"),
+        *("--semi_sync.codec.error_feedback", "--hub.save_every", "7", "--hub.workers", "2"),
         *("--ranks", "2,1"),
     )
     with local_run(cwd, write_config(cwd, corpus), *arguments) as run:

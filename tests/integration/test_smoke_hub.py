@@ -15,7 +15,7 @@ STREAMING = (
 @pytest.mark.parametrize("kind", [pytest.param("hub", marks=pytest.mark.real_processes), "spool"])
 def test_two_islands_train_every_step_and_end_with_the_same_model(kind, tmp_path, corpus):
     spool = str(tmp_path / "spool")
-    folders = ("--transport.dir", spool, "--syncer.spools", spool) if kind == "spool" else ()
+    folders = ("--transport.dir", spool, "--hub.spools", spool) if kind == "spool" else ()
     with local_run(
         tmp_path, write_config(tmp_path, corpus), "--transport.kind", kind, *folders, *STREAMING
     ) as run:

@@ -75,7 +75,7 @@ def test_the_island_resumes_after_losing_a_host(tmp_path: Path) -> None:
                 assert all(process.poll() is None for process in processes), logs()
                 time.sleep(0.05)
 
-        listen = [f"--syncer.bind=127.0.0.1:{HUB_PORT}", "--port-file=port"]
+        listen = [f"--hub.bind=127.0.0.1:{HUB_PORT}", "--port-file=port"]
         hub = start(
             "login", [sys.executable, "-m", "torchtitan_diloco", "syncer", str(CONFIG), *SETTINGS, *listen]
         )

@@ -50,6 +50,7 @@ RANK = {
     "config": 3,
     "data": 3,
     "observe": 3,
+    "store": 2.5,
     "outer": 2,
     "address": 2,
     "listening": 2,

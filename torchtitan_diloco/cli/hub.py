@@ -120,7 +120,7 @@ class Serve(SyncerOptions):
 
     def _supervise(self, overrides: Sequence[str]) -> int:
         config = load_config(self.file, overrides).config
-        host, _, port = config.syncer.bind.rpartition(":")
+        host, _, port = config.hub.bind.rpartition(":")
         serve = [sys.executable, "-m", "torchtitan_diloco", "hub", "serve", str(self.file.absolute())]
         serve += [*overrides, *["--worker"] * self.worker]
 
@@ -130,14 +130,14 @@ class Serve(SyncerOptions):
                 return (
                     serve + ["--resume-together"] * self.resume_together + ["--unattended"] * self.unattended
                 )
-            return [*serve, "--unattended", *([] if int(port) else ["--syncer.bind", f"{host}:{last_port}"])]
+            return [*serve, "--unattended", *([] if int(port) else ["--hub.bind", f"{host}:{last_port}"])]
 
         def on_failure(why: str) -> None:
             if config.alerts.has_receiver and not self.worker:
                 push_failure(config, why)
 
         log_to_stderr()
-        return supervise(command, self.port_file, on_failure, self.unattended, config.syncer.freeze_timeout_s)
+        return supervise(command, self.port_file, on_failure, self.unattended, config.hub.freeze_timeout_s)
 
 
 @dataclass(kw_only=True, slots=True)

@@ -43,7 +43,7 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
     written = [run.written_paths.get(path, "") for _, path in path_items(config, hub_paths(config))]
     service = unit.unit_name(config.job.name)
     variables = folder.path / unit.variables_name(config.job.name)
-    private = unit.private_variables(uses_rclone(config.syncer))
+    private = unit.private_variables(uses_rclone(config.hub))
     dropped = [name for name in unit.stored_variables(variables) if name not in os.environ]
     files = {
         service: unit.unit_text(config.job.name, file, written, folder.path),
@@ -90,9 +90,9 @@ def add(file: Path, island: int, hosts: Sequence[str]) -> None:
 
     run = _load(file)
     config, folder = run.config, RunHubFolder(run)
-    if not Path(config.syncer.tokens).exists():
+    if not Path(config.hub.tokens).exists():
         raise UserError(
-            f"hub.tokens: {config.syncer.tokens} does not exist; run `hub init` in this folder first"
+            f"hub.tokens: {config.hub.tokens} does not exist; run `hub init` in this folder first"
         )
     if config.islands and island not in config.table_ids:
         raise UserError(f"{file} has no [[islands]] table with id = {island}; add one first")
@@ -160,25 +160,25 @@ def _unit_warnings(run: Resolved, dropped: Sequence[str]) -> Iterator[str]:
     """Describe what works in this shell, but may not under systemd."""
     if dropped:
         yield f"the unit no longer sets {', '.join(dropped)}; if the hub needs them, export them and repeat this command"
-    mirrors = run.config.syncer.mirrors
+    mirrors = run.config.hub.mirrors
     if "SSH_AUTH_SOCK" in os.environ and any(
         ":" in m.remote and not m.remote.startswith(RCLONE) for m in mirrors
     ):
         yield "the unit has no ssh agent; for the mirrors, name a key without a passphrase in ~/.ssh/config"
-    if "AWS_SESSION_TOKEN" in os.environ and uses_rclone(run.config.syncer):
+    if "AWS_SESSION_TOKEN" in os.environ and uses_rclone(run.config.hub):
         yield "AWS_SESSION_TOKEN expires, and the unit does not renew it; give rclone lasting keys, or set AWS_PROFILE"
 
 
 def _address_warnings(run: Resolved) -> list[str]:
     """These are no errors: a tunnel or a reverse proxy can explain a mismatch, and a port can be allowed later."""
-    bind, urls = run.config.syncer.bind, [urlsplit(url) for url in run.config.transport.urls]
+    bind, urls = run.config.hub.bind, [urlsplit(url) for url in run.config.transport.urls]
     host, _, port = bind.rpartition(":")
     found = []
     if urls and int(port) not in [port_of(url) for url in urls]:
         found.append(f"no address in transport.urls has the port of hub.bind ({bind})")
     if is_loopback(host) and not all(is_loopback(url.hostname or "") for url in urls):
         found.append(f'hub.bind ({bind}) accepts only local connections; "0.0.0.0:{port}" accepts all')
-    for setting, number in (("hub.bind", int(port)), ("hub.worker_port", run.config.syncer.worker_port)):
+    for setting, number in (("hub.bind", int(port)), ("hub.worker_port", run.config.hub.worker_port)):
         if lacks_privilege(number):
             found.append(
                 f"{setting}: the hub cannot listen on port {number}; {privileged_port_remedy(number)}"

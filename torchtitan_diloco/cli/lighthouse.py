@@ -218,7 +218,7 @@ def _supervise(options: LighthouseOptions, config: RunConfig, overrides: Sequenc
         push.add("hub_crashed", f"the Lighthouse is down, and its restart has failed ({why}); see its log")
         push.close()
 
-    frozen_s = config.syncer.freeze_timeout_s
+    frozen_s = config.hub.freeze_timeout_s
     return supervise(command, options.port_file, on_failure, options.unattended, frozen_s, "Lighthouse")
 
 

@@ -147,7 +147,7 @@ def _exit_code(rows: Sequence[Row]) -> int:
 
 def has_only_hub(config: RunConfig) -> bool:
     """Return whether the file is like one from `hub init`. The islands' file names the hub as their transport."""
-    return bool(config.syncer.tokens) and not config.transport.traits.uses_hub
+    return bool(config.hub.tokens) and not config.transport.traits.uses_hub
 
 
 def check_hub_host(config: RunConfig, options: PreflightOptions, overrides: Sequence[str]) -> int:
@@ -162,8 +162,8 @@ def check_hub_host(config: RunConfig, options: PreflightOptions, overrides: Sequ
     is_run_known = options.run is not None or not has_only_hub(config)
     file = options.run or options.file
     run = load_config(file, [*overrides, *(() if is_run_known else ANY_MODEL)])
-    own = replace(config.syncer, dir=str(folder_of(config)))
-    config = replace(run.with_model().config, syncer=own, milestones=config.milestones)
+    own = replace(config.hub, dir=str(folder_of(config)))
+    config = replace(run.with_model().config, hub=own, milestones=config.milestones)
     if is_run_known and (config.semi_sync.traits.gossip or not has_hub(config)):
         raise UserError(
             f'no hub merges the run of {file}; give a file with transport.kind = "hub" or '

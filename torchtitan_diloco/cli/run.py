@@ -115,7 +115,7 @@ def request_of(
         require_expanded(for_island(config, island))
     require_expanded(config, [DUMP_FOLDER, "model.hf_assets_path"])
     if config.transport.traits.uses_hub and not config.transport.urls:
-        require_expanded(config, ["syncer.dir", "syncer.spools"])
+        require_expanded(config, ["hub.dir", "hub.spools"])
     if config.semi_sync.decoupled.replay:
         require_replayable(config, sorted(request.ranks))
     return request

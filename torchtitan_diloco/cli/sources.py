@@ -53,7 +53,7 @@ class SourceOptions:
         from torchtitan_diloco.config.load import load_config
 
         loaded = load_config(run, needs_plugins=False)
-        is_hub = loaded.config.transport.urls and os.path.isfile(loaded.config.syncer.tokens)
+        is_hub = loaded.config.transport.urls and os.path.isfile(loaded.config.hub.tokens)
         if not is_hub or any(run_folder(loaded.config).glob("island-*")):
             return ""
         return self.find_hub(loaded)

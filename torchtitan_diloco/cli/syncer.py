@@ -93,7 +93,7 @@ def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartb
         from torchtitan_diloco.hub.workers.process import WorkerEndpoint, WorkerServer
         from torchtitan_diloco.net.auth_tokens import read_secret
 
-    syncer = config.syncer
+    syncer = config.hub
     if not syncer.worker_secret:
         raise UserError("hub.worker_secret is empty: set it to the file with the secret shared with the hub")
     host, _, port = syncer.bind.rpartition(":")
@@ -138,45 +138,45 @@ def serve(
         from torchtitan_diloco.net.auth_tokens import read_tokens
         from torchtitan_diloco.net.inbox import Inbox
 
-    host, _, port = config.syncer.bind.rpartition(":")
-    rules = Timeouts.of(config.syncer, resume_together)
-    tokens, cert = config.syncer.tokens, config.syncer.cert
+    host, _, port = config.hub.bind.rpartition(":")
+    rules = Timeouts.of(config.hub, resume_together)
+    tokens, cert = config.hub.tokens, config.hub.cert
     run_id = os.environ.get(RUN_ID, config.job.name)
-    mirrors = Mirrors(config.syncer, folder_of(config))
+    mirrors = Mirrors(config.hub, folder_of(config))
     claim(folder_of(config), run_id, config.job.name)
     if not (config.milestones.command or LAUNCHER_PID in os.environ):
         forget_command(folder_of(config) / FOLDER)
-    limits = config.syncer.relay_quota_mb << 20, config.syncer.relay_expiry_s
+    limits = config.hub.relay_quota_mb << 20, config.hub.relay_expiry_s
     server = HubServer(
         host.strip("[]"),
         int(port),
         run_id,
         rules,
         folder_of(config),
-        config.syncer.save_every,
+        config.hub.save_every,
         access=Access(read_tokens(tokens) if tokens else None),
         name=config.job.name,
         alerts=config.alerts,
         cert=cert,
-        key=config.syncer.key,
+        key=config.hub.key,
         spools=mirrors.spools,
-        spool_timeout_s=config.syncer.spool_timeout_s,
+        spool_timeout_s=config.hub.spool_timeout_s,
         pool=PoolConfig(
-            config.syncer.workers,
-            config.syncer.worker_port,
-            config.syncer.worker_urls,
-            config.syncer.worker_secret,
+            config.hub.workers,
+            config.hub.worker_port,
+            config.hub.worker_urls,
+            config.hub.worker_secret,
             config.transport.ca_file,
         ),
         tokens=tokens,
-        relay=Inbox(config.syncer.heartbeat_timeout_s, *limits) if config.semi_sync.traits.gossip else None,
+        relay=Inbox(config.hub.heartbeat_timeout_s, *limits) if config.semi_sync.traits.gossip else None,
         disk=DiskPolicy(
-            config.syncer.save_interval_s,
-            config.syncer.write_backlog_mb << 20,
+            config.hub.save_interval_s,
+            config.hub.write_backlog_mb << 20,
             config.milestones.interval,
             config.milestones.keep,
         ),
-        log_size=config.syncer.result_log_size,
+        log_size=config.hub.result_log_size,
         script=read_script(tape) if (tape := config.semi_sync.decoupled.replay) else None,
     )
     warn_of_readers(host, cert, server.url)

@@ -18,7 +18,7 @@ from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.overrides import is_bare_setting
-from torchtitan_diloco.config.schema.fields import display_name, items, leaves
+from torchtitan_diloco.config.schema.fields import items, leaves
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.errors import Finding, UserError
@@ -140,9 +140,7 @@ def _count(number: int, noun: str) -> str:
 def render(resolved: Resolved) -> Iterator[Text]:
     """The resolved configuration, one line per key: ``key = value   origin``; defaults are dimmed."""
     yield Text(f"{resolved.path}: valid", style="bold")
-    # Scripts read the keys of [hub] from a pipe under their earlier names.
-    name_of = display_name if sys.stdout.isatty() else str
-    rows = [(name_of(key), shown(value), resolved.origins[key]) for key, value in items(resolved.config)]
+    rows = [(key, shown(value), resolved.origins[key]) for key, value in items(resolved.config)]
     name_width = max(len(key) for key, _, _ in rows)
     value_width = max(len(value) for _, value, _ in rows if len(value) <= 40)
     for key, value, origin in rows:

@@ -72,7 +72,7 @@ def _validates_held_out(config: RunConfig) -> bool:
 
 
 def _lacks_credentials(config: RunConfig) -> bool:
-    hub = config.syncer
+    hub = config.hub
     schemes = {urlsplit(url).scheme for url in config.transport.urls}
     return (
         config.transport.traits.uses_hub and schemes == {"https"} and not (hub.cert or hub.key or hub.tokens)
@@ -149,7 +149,7 @@ TABLE = (
     Defaults(
         "`decoupled`",
         lambda c: c.semi_sync.traits.hub_clock,
-        {"syncer.result_log_size": 4.0},
+        {"hub.result_log_size": 4.0},
     ),
     Defaults(
         "`decoupled` with the adaptive outer step",
@@ -183,26 +183,26 @@ TABLE = (
             "semi_sync.found": "any",
             "lighthouse.patience_s": 1800.0,
             "island.unmerged_timeout_s": 3600.0,
-            "syncer.heartbeat_timeout_s": 60.0,
+            "hub.heartbeat_timeout_s": 60.0,
         },
     ),
     Defaults(
         "Merged by a hub, unless `hub.save_every` is set",
         _hub_merges,
-        {"syncer.save_interval_s": 3600.0},
-        unless="syncer.save_every",
+        {"hub.save_interval_s": 3600.0},
+        unless="hub.save_every",
     ),
     Defaults(
         "With HTTPS in `transport.urls`, and no `cert`, `key` or `tokens` in `[hub]`",
         _lacks_credentials,
         {
-            "syncer.bind": Derived(
+            "hub.bind": Derived(
                 "the first URL's port, on all interfaces unless the URLs are local",
                 lambda c: bind_for(c.transport.urls),
             ),
-            "syncer.cert": "hub.pem",
-            "syncer.key": "hub.key",
-            "syncer.tokens": "tokens.toml",
+            "hub.cert": "hub.pem",
+            "hub.key": "hub.key",
+            "hub.tokens": "tokens.toml",
         },
     ),
 )

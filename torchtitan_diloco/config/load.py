@@ -33,7 +33,7 @@ from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
-from torchtitan_diloco.config.schema.fields import display_name, get, items, keys, put
+from torchtitan_diloco.config.schema.fields import get, items, keys, put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
@@ -123,7 +123,6 @@ class _Loader:
         """The island that the command line names."""
         self.deferred: list[Deferred] = []
         self.renamed: dict[str, str] = {}
-        self.has_syncer_option = False
         self.notes: list[str] = []
 
     def layers(self, island: Island | None) -> list[Layer]:
@@ -208,9 +207,8 @@ class _Loader:
 
     def read_command_line(self, argv: Sequence[str]) -> None:
         reader = Reader(self.problems, self.command, {}, otherwise=COMMAND_LINE)
-        self.has_syncer_option = any(word.startswith("--syncer.") for word in argv)
         for override in parse_overrides(argv):
-            name = self.spelled(override.key, COMMAND_LINE)
+            name = override.key
             path = tuple(name.split("."))
             if override.mistake:
                 reader.problem(path, override.mistake)
@@ -515,19 +513,8 @@ class _Loader:
         for written, own in OWN_KEY.items():
             if island and key == own and key in island.layer.values:
                 return f"{KEY}[{self.islands.index(island)}].{written}"
-        if display_name(key) != key:
-            return self.spelled(key, where)
         old = self.renamed.get(key) if where == self.written.where.get(key) else None
         return f"{key}, written as {old}" if old else key
-
-    def spelled(self, key: str, where: Where | None) -> str:
-        """Return a key of the hub as hub.*, unless the user has written syncer.* there. Other keys are unchanged."""
-        if where == COMMAND_LINE:
-            is_syncer = self.has_syncer_option
-        else:
-            of_hub = {name for name in self.written.values if display_name(name) != name}
-            is_syncer = bool(of_hub - self.renamed.keys()) and key.partition("[")[0] not in self.renamed
-        return key if is_syncer else display_name(key)
 
     def bad(self, layers: Sequence[Layer]) -> set[str]:
         return {key for layer in layers for key in layer.bad}

@@ -18,7 +18,6 @@ from torchtitan_diloco.config.schema import legacy
 from torchtitan_diloco.config.schema.catalog import bases
 from torchtitan_diloco.config.schema.fields import (
     Kind,
-    display_name,
     get,
     is_array_of_tables,
     keys,
@@ -176,19 +175,16 @@ def page() -> str:
     parts = [
         _introduction(),
         _edition(),
-        _PATHS + ", ".join(f"`{display_name(key)}`" for key in PATHS) + ".\n",
+        _PATHS + ", ".join(f"`{key}`" for key in PATHS) + ".\n",
     ]
     for section, table in sections().items():
         rows = list(_rows(section, table))
         if rows:
-            parts += [f'<a id="{section}"></a>'] * (
-                section != display_name(section)
-            )  # for links to the earlier name
-            parts.append(_section(f"[{display_name(section)}]", table, rows))
+            parts.append(_section(f"[{section}]", table, rows))
     for key in filter(is_array_of_tables, keys()):
         table = getattr(keys()[key].item, "table", object)
         if table is not IslandTable:
-            parts.append(_section(f"[[{display_name(key)}]]", table, list(_entry_rows(table))))
+            parts.append(_section(f"[[{key}]]", table, list(_entry_rows(table))))
     parts += [
         _ISLANDS,
         markdown_table("Key", "Type", "Default", "Meaning", rows=_entry_rows(IslandTable)),
@@ -203,7 +199,7 @@ def _edition() -> str:
         for row in edition.TABLE:
             for place, (key, value) in enumerate(row.values.items()):
                 text = value.wording if isinstance(value, edition.Derived) else f"`{json.dumps(value)}`"
-                yield "" if place else row.wording, f"`{display_name(key)}`", text
+                yield "" if place else row.wording, f"`{key}`", text
         yield "With `prepare_from` in a source", "that source's `bos`", f'`"{edition.BOS}"`'
 
     return _EDITION + markdown_table("Runs", "Key", "Value", rows=rows())
@@ -217,9 +213,7 @@ def _introduction() -> str:
             yield f"[`{key}`](#{anchor})", "none" if is_array else _shown(get(RunConfig(), key)), purpose
 
     names = list(kinds(RunConfig))
-    own = ", ".join(
-        f"`{display_name(name)}`" for name in names[names.index("data") :]
-    )  # TorchTitan's come first
+    own = ", ".join(f"`{name}`" for name in names[names.index("data") :])  # TorchTitan's come first
     return _INTRODUCTION.format(essentials=markdown_table("Key", "Default", "Purpose", rows=rows()), own=own)
 
 
@@ -291,8 +285,8 @@ def _agreement() -> str:
     reasons = ((f"`{key}`", reason) for key, reason in AGREED.items())
     return (
         "### What may differ between islands\n\n"
-        f"- every key of {', '.join(f'`[{display_name(s)}]`' for s in whole)}\n"
-        f"- {', '.join(f'`{display_name(k)}`' for k in single)}\n\n"
+        f"- every key of {', '.join(f'`[{s}]`' for s in whole)}\n"
+        f"- {', '.join(f'`{k}`' for k in single)}\n\n"
         "These must agree; islands compare them, and the content of their tokenizers, when they join:\n\n"
         + markdown_table("Key or section", "Why", rows=reasons)
         + '\nWith `semi_sync.method = "sync"`, and beside them the number of processes, these as well:\n\n'

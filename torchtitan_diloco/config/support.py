@@ -53,7 +53,7 @@ ROUTES = (
         "`hub` with [workers](../guides/hub.md#workers)",
         "hub",
         lambda m: m.shared_anchor,
-        "--syncer.workers 2",
+        "--hub.workers 2",
     ),
     Route("[`spool`](../guides/spool.md)", "spool", lambda m: m.shared_anchor, "--transport.dir spool"),
 )

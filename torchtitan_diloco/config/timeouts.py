@@ -2,7 +2,7 @@
 
 from collections.abc import Container, Iterator
 
-from torchtitan_diloco.config.schema.fields import display_name, get
+from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 
 OFFLINE_S = 7200.0
@@ -14,9 +14,9 @@ _GLOO = {
     "transport.exchange_timeout_s": "an exchange in which nothing arrives",
 }
 _HUB = {
-    "syncer.heartbeat_timeout_s": "time without a heartbeat before an island is evicted",
-    "syncer.hang_timeout_s": "a stalled training loop",
-    "syncer.wait_s": "a slot's wait for live islands",
+    "hub.heartbeat_timeout_s": "time without a heartbeat before an island is evicted",
+    "hub.hang_timeout_s": "a stalled training loop",
+    "hub.wait_s": "a slot's wait for live islands",
 }
 _ALL = {
     "lighthouse.patience_s": "the wait for peers at bootstrap and join",
@@ -49,7 +49,7 @@ def timeouts(config: RunConfig) -> Iterator[str]:
     for setting, bounds in ((_GLOO if config.transport.traits.peer_to_peer else _HUB) | _ALL).items():
         bounds_peers = setting == "island.unmerged_timeout_s" and commits_among_peers(config)
         if setting not in HUB_ONLY or config.transport.traits.uses_hub or bounds_peers:
-            yield f"{display_name(setting)} = {_in_effect(config, setting)}: {bounds}"
+            yield f"{setting} = {_in_effect(config, setting)}: {bounds}"
 
 
 def _in_effect(config: RunConfig, setting: str) -> str:

@@ -6,7 +6,7 @@ The other methods need other interfaces: "decoupled" the subclass in ``exchange.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -14,6 +14,7 @@ import torch
 
 from torchtitan_diloco.config.traits import TransportTraits, declare_transport
 from torchtitan_diloco.errors import RunEnded, UserError
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.lineage import Fork
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import SlotResult
@@ -214,7 +215,7 @@ class Hello:
         together: One launcher starts all of the run's islands, so they wait for each other as in a new run.
         lost_checkpoints: If the island's checkpoints are gone, the error to raise rather than supply the run's state.
         restored_standing: The ``OuterState.standing`` of the checkpoint that this job has loaded, or 0.
-        weights_at, tokens_ahead, was_queued: See ``Setup``.
+        weights_at, tokens_ahead, defaults: See ``Setup``.
     """
 
     island: int
@@ -236,7 +237,7 @@ class Hello:
     restored_standing: int = 0
     weights_at: tuple[int, ...] = ()
     tokens_ahead: Callable[[], int] = int
-    was_queued: Callable[[float], bool] = lambda when: False
+    defaults: RunDefaults = field(default_factory=RunDefaults)
 
     @property
     def member(self) -> Member:

@@ -282,12 +282,12 @@ def _saved_in(island: Path) -> Path | None:
 
 def _hub_folders(run: Path, config: RunConfig) -> list[Path]:
     """List the places where the hub's folder may be. ``run`` may be that folder itself."""
-    return [run, run / "syncer", *(_own_hub_dirs(run, config) if config.syncer.dir else [])]
+    return [run, run / "syncer", *(_own_hub_dirs(run, config) if config.hub.dir else [])]
 
 
 def _own_hub_dirs(run: Path, config: RunConfig) -> list[Path]:
     """Return hub.dir or, if a later run has taken that over, the subfolder to which this run's state was moved."""
-    folder = Path(config.syncer.dir)
+    folder = Path(config.hub.dir)
     try:
         run_id = json.loads((run / "run.json").read_bytes())["run_id"]
         owner = owner_of(folder)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from torchtitan_diloco.config.schema.diloco import MirrorConfig, SyncerConfig
+from torchtitan_diloco.config.schema.diloco import HubConfig, MirrorConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.runtime import report_only, start_thread
 from torchtitan_diloco.standalone import mirror
@@ -34,8 +34,8 @@ def spool_of(entry: MirrorConfig, hub_folder: Path) -> Path:
     return hub_folder / "spools" / f"{label}-{hashlib.sha256(remote.encode()).hexdigest()[:8]}"
 
 
-def uses_rclone(syncer: SyncerConfig) -> bool:
-    return any(entry.remote.startswith(mirror.RCLONE) for entry in syncer.mirrors)
+def uses_rclone(hub: HubConfig) -> bool:
+    return any(entry.remote.startswith(mirror.RCLONE) for entry in hub.mirrors)
 
 
 def failing_mirrors(spools: Iterable[Path], now: float) -> str:
@@ -55,15 +55,15 @@ class Mirrors:
         spools: All folders that the hub serves: ``hub.spools``, and those of the mirrors.
     """
 
-    def __init__(self, syncer: SyncerConfig, hub_folder: Path) -> None:
+    def __init__(self, hub: HubConfig, hub_folder: Path) -> None:
         """Raises UserError if a mirror cannot work on this machine."""
-        self._mirrors = [(entry, spool_of(entry, hub_folder)) for entry in syncer.mirrors]
-        for i, entry in enumerate(syncer.mirrors):
+        self._mirrors = [(entry, spool_of(entry, hub_folder)) for entry in hub.mirrors]
+        for i, entry in enumerate(hub.mirrors):
             try:
                 mirror.check_program(entry.remote, entry.bwlimit)
             except mirror.UsageError as error:
                 raise UserError(f"hub.mirrors[{i}]: {error}") from None
-        self.spools = [Path(folder) for folder in syncer.spools]
+        self.spools = [Path(folder) for folder in hub.spools]
         listed = {spool.resolve() for spool in self.spools}
         self.spools += [spool for _, spool in self._mirrors if spool.resolve() not in listed]
 

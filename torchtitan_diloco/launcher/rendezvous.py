@@ -42,10 +42,10 @@ def _hub(config: RunConfig) -> Rendezvous:
 
     def check() -> None:
         folder = config.transport.dir
-        if config.transport.traits.hub_files and (not folder or folder not in config.syncer.spools):
+        if config.transport.traits.hub_files and (not folder or folder not in config.hub.spools):
             raise UserError(
                 'transport.kind = "spool": `run` starts the islands and the hub on this machine, so transport.dir '
-                f"and hub.spools must name the same folder; they are {folder!r} and {config.syncer.spools}"
+                f"and hub.spools must name the same folder; they are {folder!r} and {config.hub.spools}"
             )
         # A direct probe is inconclusive behind a proxy or with fallback addresses.
         if len(urls) == 1 and not getproxies():

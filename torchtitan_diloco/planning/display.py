@@ -8,7 +8,6 @@ from rich.console import Console
 from rich.table import Table
 
 from torchtitan_diloco.config.dump import shown
-from torchtitan_diloco.config.schema.fields import display_name
 from torchtitan_diloco.planning.batches import Batch, Share
 from torchtitan_diloco.planning.epochs import source_lines
 from torchtitan_diloco.planning.estimate import Estimate
@@ -138,7 +137,7 @@ def _toml_lines(advice: Recommendation) -> Iterator[str]:
     """Yield the recommended changes as TOML tables."""
     tables: dict[str, list[str]] = {}
     for key, value in advice.changes.items():
-        table, _, name = display_name(key).rpartition(".")
+        table, _, name = key.rpartition(".")
         tables.setdefault(table, []).append(f"{name} = {shown(value)}")
     if tables:
         yield "Or, in these tables of the file:"

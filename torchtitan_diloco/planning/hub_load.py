@@ -58,9 +58,9 @@ def hub_load(scenario: Scenario, interval_s: float) -> HubLoad:
     (up, down), wire, islands = payload_bytes(sync), sync.codec.wire, len(scenario.islands)
     sum_s = SUM_S if wire in ("int8", "int4", "fp4_e3m0") else SPARSE_SUM_S if wire in SPARSE else PLAIN_SUM_S
     step_s = STEP_S + SPARSE_ENCODE_S * (wire in SPARSE and sync.codec.result == "wire")
-    saves = 1 / config.syncer.save_every
-    if every_s := config.syncer.save_interval_s:  # or when the unsaved results fill half the log
-        saves = min(1, max(interval_s / every_s, down / (4 * config.syncer.result_log_size)))
+    saves = 1 / config.hub.save_every
+    if every_s := config.hub.save_interval_s:  # or when the unsaved results fill half the log
+        saves = min(1, max(interval_s / every_s, down / (4 * config.hub.result_log_size)))
     return HubLoad(
         merge_s=parameters * (islands * sum_s + step_s),
         rule_s=merge_cost(scenario).core_s,

@@ -285,8 +285,8 @@ def _safeguards(scenario: Scenario) -> Settings:
         changes["data.assignment"] = "elastic"  # a fast island would repeat its shards
     if not config.transport.traits.uses_hub:
         changes["transport.kind"] = "hub"
-        if config.lighthouse.heartbeat_timeout_s > config.syncer.heartbeat_timeout_s:
-            changes["syncer.heartbeat_timeout_s"] = config.lighthouse.heartbeat_timeout_s
+        if config.lighthouse.heartbeat_timeout_s > config.hub.heartbeat_timeout_s:
+            changes["hub.heartbeat_timeout_s"] = config.lighthouse.heartbeat_timeout_s
         if config.lighthouse.first_island is not None:
             changes["semi_sync.found"] = "any"
     return changes

@@ -183,13 +183,13 @@ def has_hub(config: RunConfig) -> bool:
 
 def hub_memory(config: RunConfig, parameters: int) -> Bytes:
     """Return the total of the hub and its workers."""
-    sync, syncer = config.semi_sync, config.syncer
+    sync, hub = config.semi_sync, config.hub
     if not has_hub(config):
         return {}
-    processes = HUB_PROCESS * (1 + syncer.workers + len(syncer.worker_urls))
+    processes = HUB_PROCESS * (1 + hub.workers + len(hub.worker_urls))
     if sync.traits.gossip:
         return {
-            "undelivered messages": sync.num_islands * syncer.relay_quota_mb * 2**20,
+            "undelivered messages": sync.num_islands * hub.relay_quota_mb * 2**20,
             "processes": processes,
         }
     state, fragments = _hub_state(config, parameters), fragment_count(sync)
@@ -199,11 +199,9 @@ def hub_memory(config: RunConfig, parameters: int) -> Bytes:
         "outer state": state,
         "next version": state / fragments,
         "payloads": open_share * (sync.num_islands * up + down),
-        "write backlog": min(syncer.write_backlog_mb * 2**20, state + down) + (state + down) / fragments,
+        "write backlog": min(hub.write_backlog_mb * 2**20, state + down) + (state + down) / fragments,
         "processes": processes,
-    } | _nonzero(
-        {"outer step": step_memory(config, parameters) * max(1, syncer.workers + len(syncer.worker_urls))}
-    )
+    } | _nonzero({"outer step": step_memory(config, parameters) * max(1, hub.workers + len(hub.worker_urls))})
 
 
 def hub_disk(config: RunConfig, parameters: int) -> Bytes:
@@ -213,7 +211,7 @@ def hub_disk(config: RunConfig, parameters: int) -> Bytes:
     return {
         "outer state": state,
         "save in progress": state,
-        "result log": parameters * max(8 * config.syncer.result_log_size, down),
+        "result log": parameters * max(8 * config.hub.result_log_size, down),
         "snapshots for joiners": state * min(2, config.semi_sync.num_islands - 1),
     } | _milestones(config, outer_state(config, parameters))
 

@@ -208,7 +208,7 @@ def upload_rate(island: Island) -> float:
 def longest_stretch(scenario: Scenario, island: Island) -> float:
     """Return the most that the hub stretches the interval for an island. It sees no transfers of workers or spools."""
     sync = scenario.config.semi_sync
-    hub = scenario.config.syncer
+    hub = scenario.config.hub
     has_spool = transport_traits(kind_at(island.config, island.job.profile)).hub_files
     if not sync.traits.hub_clock or has_spool or hub.workers or hub.worker_urls:
         return 1.0

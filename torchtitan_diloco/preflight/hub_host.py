@@ -43,7 +43,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
         _row("merge", host, f"{1e9 * merge_wall_s / parameters:.1f} ns per parameter on {threads} thread(s)")
     ]
     try:
-        byte_s = speed.time_transfers(is_encrypted=bool(config.syncer.cert))
+        byte_s = speed.time_transfers(is_encrypted=bool(config.hub.cert))
     except OSError as error:
         remedy = "allow TCP connections to 127.0.0.1 on this host, and check that TMPDIR is writable"
         return [*rows, _row("transfers", host, os_reason(error), "fail", remedy)]
@@ -51,7 +51,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
         _row(
             "transfers",
             host,
-            f"{size(1 / byte_s)}/s per core, {'with' if config.syncer.cert else 'without'} TLS",
+            f"{size(1 / byte_s)}/s per core, {'with' if config.hub.cert else 'without'} TLS",
         ),
         *_certificate(config),
     ]
@@ -77,7 +77,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
         "use a host with more or faster cores, a smaller semi_sync.codec.wire or a cheaper merge rule"
     )
     disk_remedy = (
-        f"move hub.dir to a faster disk, or raise hub.save_interval_s (now {config.syncer.save_interval_s:g}) "
+        f"move hub.dir to a faster disk, or raise hub.save_interval_s (now {config.hub.save_interval_s:g}) "
         "and hub.result_log_size in the hub's file"
     )
     return [
@@ -128,17 +128,17 @@ def _certificate(config: RunConfig) -> list[Row]:
     from torchtitan_diloco.net.tls import check_certificate
 
     try:
-        check_certificate(config.syncer.cert, config.syncer.key)
+        check_certificate(config.hub.cert, config.hub.key)
     except UserError as error:
         finding = Finding.of(error)
-        return [_row("certificate", config.syncer.cert, finding.message, "warn", finding.remedy)]
+        return [_row("certificate", config.hub.cert, finding.message, "warn", finding.remedy)]
     return []
 
 
 def _capacity(scenario: Scenario, host: str, folder: Path) -> list[Row]:
     """Check memory and disk space, unless workers on other hosts hold the state."""
     config, parameters = scenario.config, scenario.parameters
-    if config.syncer.worker_urls:
+    if config.hub.worker_urls:
         return []
     memory = sum(resources.hub_memory(config, parameters).values()) + merge_cost(scenario).nbytes
     total = psutil.virtual_memory().total

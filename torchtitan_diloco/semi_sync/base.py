@@ -21,6 +21,7 @@ from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.amendments import Amendment
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.registry import METHOD, Registry
 from torchtitan_diloco.outer.rollback import Rollback
@@ -80,7 +81,7 @@ class Setup:
         request_checkpoint: Called on all ranks to save after the current step, whatever the interval.
         weights_at: The islands that load pretrained weights, as far as this island's settings show.
         tokens_ahead: Returns the tokens that the island can train in the rest of its job; 0 if that is unknown.
-        was_queued: Unused. It stays for the programs that pass it.
+        defaults: Those with which the island has read its file. A join raises OtherDefaults if they yield to the run's.
         early_download: Fetches a hub's state while the checkpoint loads, on the gateway.
     """
 
@@ -121,7 +122,7 @@ class Setup:
     lost_checkpoints: Callable[[], str] = str
     weights_at: tuple[int, ...] = ()
     tokens_ahead: Callable[[], int] = int
-    was_queued: Callable[[float], bool] = lambda when: False
+    defaults: RunDefaults = field(default_factory=RunDefaults)
     early_download: EarlyDownload | None = None
 
     @property

@@ -185,6 +185,7 @@ class Session:
             restored_standing=self.restored_standing,
             weights_at=setup.weights_at,
             tokens_ahead=setup.tokens_ahead,
+            defaults=setup.defaults,
         )
 
     def _require_latest_model(self, error: str) -> None:

@@ -20,7 +20,7 @@ def sites_of(config: RunConfig, near: Path | None = None) -> dict[int, Profile]:
 
 def mirror_of(config: RunConfig, island: int) -> MirrorConfig | None:
     """Return the [[hub.mirrors]] table that names an island. Such an island uses a spool at any site."""
-    return next((entry for entry in config.syncer.mirrors if entry.island == island), None)
+    return next((entry for entry in config.hub.mirrors if entry.island == island), None)
 
 
 def kind_at(config: RunConfig, site: Profile) -> str:

@@ -178,7 +178,7 @@ def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) ->
     spool = run.written_paths.get(config.transport.dir, config.transport.dir)
     if remote.startswith(RCLONE):
         folder.route = "through a bucket"
-        (entry,) = (entry for entry in config.syncer.mirrors if entry.remote == remote)
+        (entry,) = (entry for entry in config.hub.mirrors if entry.remote == remote)
         options = f"--at site --every {entry.every_s:g}"
         options += f" --bwlimit {shlex.quote(entry.bwlimit)}" if entry.bwlimit else ""
         return [
@@ -196,7 +196,7 @@ def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) ->
                 "they are one folder, remove transport.dir"
             )
         return [_comment(f"The hub mirrors {remote}, which must be the folder {spool} (transport.dir).")]
-    if not config.syncer.spools:
+    if not config.hub.spools:
         folder.warnings.append(
             f"island {config.island.id} uses a spool that the hub does not serve; add a [[hub.mirrors]] table with "
             f"island = {config.island.id} (docs/guides/spool.md)"
@@ -206,7 +206,7 @@ def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) ->
 
 def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], str]:
     """Return the lines that start a forwarder, and the options of `slurm submit` that make jobs use it."""
-    hub, urls = config.syncer, [urlsplit(url) for url in config.transport.urls]
+    hub, urls = config.hub, [urlsplit(url) for url in config.transport.urls]
     if any(url.scheme != "https" for url in urls) or (hub.workers and not hub.worker_port):
         raise UserError(
             f"island {config.island.id} connects through a login node, which forwards only HTTPS to known ports; use "
@@ -253,11 +253,10 @@ def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
     if unmerged_s := document.get("island", {}).get("unmerged_timeout_s"):
         # That timeout leaves out outages, so they need a limit of their own, also over a spool and while a job joins.
         document["island"].setdefault("offline_timeout_s", max(OFFLINE_S, unmerged_s))
-    # The sites get neither the receivers of alerts nor each other's remotes. Every release reads [syncer].
+    # The sites get neither the receivers of alerts nor each other's remotes.
     document.pop("alerts", None)
-    document["syncer"] = document.get("syncer", {}) | document.pop("hub", {})
-    document["syncer"].pop("mirrors", None)
-    document["syncer"].pop("freeze_timeout_s", None)  # unknown to a site that has not upgraded
+    document["hub"] = document.pop("syncer", {}) | document.get("hub", {})
+    document["hub"].pop("mirrors", None)
     header = (
         f"Written for island {island} by `{PROGRAM} hub init`. Edit {run.path.name} at the hub, and run that command "
         "again."

@@ -13,7 +13,7 @@ import msgspec
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.parsing.islands import for_island
-from torchtitan_diloco.config.schema.fields import display_name, get, keys, options
+from torchtitan_diloco.config.schema.fields import get, keys, options
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, UserError, unwritable
@@ -101,14 +101,11 @@ def settings_digest(request: Request) -> str:
 
 def shared_state(config: RunConfig, islands: Iterable[int]) -> list[str]:
     """Describe the settings through which one run would find the state of another."""
-    found = [key for key in ("transport.urls", "transport.dir", "syncer.dir") if get(config, key)]
+    found = [key for key in ("transport.urls", "transport.dir", "hub.dir") if get(config, key)]
     folders = [Path(for_island(config, island).checkpoint.folder) for island in islands]
     if any(folder.is_absolute() or ".." in folder.parts or not folder.parts for folder in folders):
         found.append("checkpoint.folder")
-    return [
-        f"{display_name(key)}: all runs of the sweep would share their state there; leave it out"
-        for key in found
-    ]
+    return [f"{key}: all runs of the sweep would share their state there; leave it out" for key in found]
 
 
 def require_same_data(trials: Iterable[Trial], data: Mapping[str, DataIdentity]) -> None:

@@ -99,6 +99,7 @@ def build_setup(
         request_checkpoint=getattr(trainer.checkpointer, "request_save", lambda: None),
         lost_checkpoints=lambda: getattr(trainer.checkpointer, "lost", ""),
         weights_at=config.weights_at,
+        defaults=config.defaults,
         step_tokens=trainer.tokens_per_step,
         rollback_rewarm_steps=DEFAULT_STEPS if config.island.rewarm_steps is None else rewarm_steps,
         replica=Replica(

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.schema.diloco import (
     WalltimeConfig,
 )
 from torchtitan_diloco.config.schema.milestones import MilestonesConfig
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.titan.api import Trainer
 
 
@@ -60,6 +61,8 @@ class IslandTrainerConfig(Trainer.Config):
     """The island's site, for display."""
     agreement: Annotated[dict[str, Any], tyro.conf.Suppress] = field(default_factory=dict)
     """Settings that must be equal on all islands."""
+    defaults: Annotated[RunDefaults, tyro.conf.Suppress] = field(default_factory=RunDefaults)
+    """The defaults with which the TOML file was read."""
     inner_settings: Annotated[dict[str, str], tyro.conf.Suppress] = field(default_factory=dict)
     """Settings of the inner optimizer, which monitoring compares between islands."""
     recorded_settings: Annotated[dict[str, Any], tyro.conf.Suppress] = field(default_factory=dict)

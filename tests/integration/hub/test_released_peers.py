@@ -188,9 +188,9 @@ def test_an_old_hub_refuses_a_feature_by_name_and_keeps_a_stored_run(release, pa
                 island.join()
         assert hub.terminate() == 0
         stored = store_run(folder := tmp_path / "newer")
-    command = [sys.executable, "-m", "torchtitan_diloco", "syncer", "run.toml", f"--syncer.dir={folder}"]
+    command = [sys.executable, "-m", "torchtitan_diloco", "syncer", "run.toml", f"--hub.dir={folder}"]
     ended = subprocess.run(
-        [*command, "--syncer.bind=127.0.0.1:0"], cwd=tmp_path, env=offline() | {"PYTHONPATH": str(package_of(release))},
+        [*command, "--hub.bind=127.0.0.1:0"], cwd=tmp_path, env=offline() | {"PYTHONPATH": str(package_of(release))},
         capture_output=True, text=True, timeout=HANG_S,
     )  # fmt: skip
     assert ended.returncode == 2 and "upgrade torchtitan-diloco to 0.5.0 or newer for example" in ended.stderr

@@ -211,7 +211,7 @@ def test_a_run_survives_an_outage_and_the_deaths_of_the_mirror_and_the_hub(serve
     site, log = tmp_path / "site", tmp_path / "site.log"
     hub = HubProcess(tmp_path, heartbeat_timeout_s=60.0)
     with open(tmp_path / "run.toml", "a") as file:
-        file.write(f'[[syncer.mirrors]]\nremote = "{server.remote()}"\nevery_s = 0.2\n')
+        file.write(f'[[hub.mirrors]]\nremote = "{server.remote()}"\nevery_s = 0.2\n')
     hub.start()
     spool = TransportConfig(kind="spool", dir=str(site))
     islands = [

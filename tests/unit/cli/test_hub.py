@@ -46,7 +46,7 @@ def test_a_new_hub_keeps_milestones():
 
 @contextmanager
 def serving(kind="hub"):
-    syncer = load_config("hub/hub.toml").config.syncer
+    syncer = load_config("hub/hub.toml").config.hub
     files = {name: str(Path("hub", getattr(syncer, name)).resolve()) for name in ("tokens", "cert", "key")}
     if kind == "hub":
         server = HubServer(

@@ -94,13 +94,13 @@ def test_each_site_gets_the_runs_settings_and_only_its_own_secret():
     assert hub("init run.toml") == 0
     assert [name for name in contents().keys() - given if os.stat(name).st_mode & 0o077] == []
     run, tokens = load_config("run.toml").config, tomllib.loads(Path("tokens.toml").read_text())
-    check_certificate(run.syncer.cert, run.syncer.key)
+    check_certificate(run.hub.cert, run.hub.key)
     for island, kind in enumerate(["hub", "hub", "spool"]):
         with chdir(f"sites/island-{island}"):
             site = load_config("run.toml", ["--island.id", str(island)]).config
             require_files(site.transport)
             text = b"".join(contents().values()).decode()
-        assert (site.job.name, site.transport.kind, site.syncer.heartbeat_timeout_s) == ("run", kind, 60)
+        assert (site.job.name, site.transport.kind, site.hub.heartbeat_timeout_s) == ("run", kind, 60)
         assert agreement(site) | {"transport.kind": "hub"} == agreement(run)
         assert [name for name, token in tokens.items() if token in text] == [f"island-{island}"]
         assert "PRIVATE KEY" not in text and "a-secret" not in text and ("rclone" in text) == (island == 2)

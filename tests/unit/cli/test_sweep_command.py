@@ -213,7 +213,7 @@ def test_the_documented_commands_list_their_points_and_write_nothing(launcher, c
         ("--seeds 0", None, "--seeds 0"),
         (f"--grid {RATES}=1,2 --max-runs 5", None, "2 points with 3 seeds are 6 runs"),
         (f"--grid {RATES}=1,2 --validation.enable false", None, "^validation.enable: [^\n]*$"),
-        ("--transport.kind hub --syncer.dir hub", None, "hub.dir: all runs of the sweep would share"),
+        ("--transport.kind hub --hub.dir hub", None, "hub.dir: all runs of the sweep would share"),
         ("--grid model.n_heads=16,7", None, "point model.n_heads=7: .*n_heads"),
         ("--arms absent.toml", None, "absent.toml cannot be read"),
         ("", "", "has no arms"),

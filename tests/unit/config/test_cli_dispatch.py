@@ -91,7 +91,7 @@ def test_validate_prints_every_value_with_its_origin(capsys: pytest.CaptureFixtu
     assert shown["debug.dump_sends"] == ["false", "default"]
     assert shown["data.sources[0].prepare_from"][0] == '"bundled:kjv"'
     assert shown["lr_scheduler.decay_ratio"] == ["(absent)", "default"]
-    assert "syncer.dir" in shown  # scripts of earlier releases read this name
+    assert "hub.dir" in shown  # scripts of earlier releases read this name
 
 
 def test_validate_shows_a_terminal_the_keys_of_the_hub_under_their_section(

@@ -39,20 +39,20 @@ ONE_MISTAKE = {
         "FILE:2: checkpoint.initial_load_path: needs checkpoint.enable = true: nothing is loaded without it",
     ),
     "workers of two kinds": (
-        '[syncer]\nworkers = 2\nworker_urls = ["http://a:1"]\nworker_secret = "secret"',
-        "FILE:2: syncer.workers: (2) starts local workers, and cannot be combined with the remote workers of hub.worker_urls",
+        '[hub]\nworkers = 2\nworker_urls = ["http://a:1"]\nworker_secret = "secret"',
+        "FILE:2: hub.workers: (2) starts local workers, and cannot be combined with the remote workers of hub.worker_urls",
     ),
     "workers that anybody may use": (
-        '[syncer]\nworker_urls = ["http://a:1"]',
-        "FILE:2: syncer.worker_secret: must name a file if hub.worker_urls is set, to authenticate requests",
+        '[hub]\nworker_urls = ["http://a:1"]',
+        "FILE:2: hub.worker_secret: must name a file if hub.worker_urls is set, to authenticate requests",
     ),
     "workers to whom tokens go in the clear": (
-        '[syncer]\ncert = "c.pem"\nworker_secret = "s"\nworker_urls = ["http://a:1"]',
-        "FILE:4: syncer.worker_urls: must all begin with https if the hub has a certificate (hub.cert)",
+        '[hub]\ncert = "c.pem"\nworker_secret = "s"\nworker_urls = ["http://a:1"]',
+        "FILE:4: hub.worker_urls: must all begin with https if the hub has a certificate (hub.cert)",
     ),
     "fewer workers than none": (
-        "[syncer]\nworkers = -1",
-        "FILE:2: syncer.workers: must be from 0 to 64, got -1",
+        "[hub]\nworkers = -1",
+        "FILE:2: hub.workers: must be from 0 to 64, got -1",
     ),
     "mixing without the anchor": (
         "[semi_sync]\nmix_alpha = 1.0",

@@ -38,7 +38,7 @@ def warnings(resolved):
 def test_a_short_hub_file_starts_alone_and_shows_the_origin(capsys):
     config = load(HUB).config
     assert (config.semi_sync.found, config.lighthouse.first_island) == ("any", None)
-    assert (config.syncer.bind, config.syncer.cert, config.syncer.tokens) == (
+    assert (config.hub.bind, config.hub.cert, config.hub.tokens) == (
         "0.0.0.0:8443",
         "hub.pem",
         "tokens.toml",
@@ -80,8 +80,8 @@ def test_the_model_the_inner_optimizer_and_the_schedule_are_the_users():
         ("--checkpoint.enable false", "milestones.interval", 0),
         ("--checkpoint.interval 7000", "milestones.interval", 14000),
         ("--data.held_out 0", "validation.enable", False),
-        (f"{HUB} --hub.save_every 1", "syncer.save_interval_s", 0),
-        (f"{HUB} --hub.tokens own.toml", "syncer.cert", ""),
+        (f"{HUB} --hub.save_every 1", "hub.save_interval_s", 0),
+        (f"{HUB} --hub.tokens own.toml", "hub.cert", ""),
         ("--job.base llama3.llama3_8b", "validation.sequences", 0),
         ("--job.base llama3.llama3_8b", "checkpoint.enable", True),
         ("--job.base llama3.llama3_70b", "activation_checkpoint.mode", "full"),

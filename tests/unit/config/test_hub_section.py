@@ -9,18 +9,18 @@ from torchtitan_diloco.config.load import load_config
 def test_both_names_set_the_same_settings(tmp_path):
     (file := tmp_path / "run.toml").write_text("[syncer]\nworkers = 2\n[hub]\nwait_s = 9\nsave_every = 2\n")
     resolved = load_config(file, ["--hub.save-every", "3"])
-    hub = resolved.config.syncer
+    hub = resolved.config.hub
     assert (hub.workers, hub.wait_s, hub.save_every) == (2, 9, 3)
-    assert resolved.origins["syncer.wait_s"] == f"{file}:4"
+    assert resolved.origins["hub.wait_s"] == f"{file}:4"
 
 
 @pytest.mark.parametrize(
     "text, message",
     [
         ("[hub]\nworkers = 1\n[syncer]\nworkers = 2", "is given a second time, as hub.workers"),
-        ("[syncer]\nworkers = 1\n[hub]\nworkers = 2", "is given a second time, as syncer.workers"),
+        ("[syncer]\nworkers = 1\n[hub]\nworkers = 2", "is given a second time, as hub.workers"),
         ("[hub]\nworkers = -1", "FILE:2: hub.workers: must be"),
-        ("[syncer]\nworkers = -1", "FILE:2: syncer.workers: must be"),
+        ("[syncer]\nworkers = -1", "FILE:2: hub.workers: must be"),
         ("[syncer]\nwait_s = 9\n[hub]\nworkers = -1", "FILE:4: hub.workers: must be"),
         ("[hub]\nworker_urls = ['http://a:1']", "FILE:2: hub.worker_secret: must"),
         ("[[hub.mirrors]]\nremote = 'a:b'\nevery_s = 0", "FILE:3: hub.mirrors[0].every_s: must"),

@@ -30,7 +30,7 @@ def test_the_flag_with_which_the_launcher_resumes_a_hub_run_is_accepted(tmp_path
         "--semi_sync.codec.error_feedback true",
         "--semi_sync.outer.name adamw",
         "--transport.kind memory",
-        "--syncer.workers 2",
+        "--hub.workers 2",
         "--semi_sync.gossip.mix2_fraction 0.2",
         "--semi_sync.gossip.js_probe_every 0 --semi_sync.gossip.mix2 adaptive",
         "--semi_sync.gossip.js_probe_every 1 --parallelism.pipeline_parallel_degree 2",

@@ -15,11 +15,11 @@ from torchtitan_diloco.launcher.rendezvous import rendezvous_of
 def test_it_uses_neither_certificate_nor_tokens(tmp_path: Path) -> None:
     file = tmp_path / "config.toml"
     file.write_text(
-        '[syncer]\ncert = "hub.pem"\nkey = "hub.key"\ntokens = "tokens.toml"\n'
+        '[hub]\ncert = "hub.pem"\nkey = "hub.key"\ntokens = "tokens.toml"\n'
         'worker_urls = ["https://a:1"]\nworker_secret = "secret"\n'
     )
     _, overrides = split_overrides(server.hub(tmp_path).command[2:])
-    settings = load_config(file, overrides).config.syncer
+    settings = load_config(file, overrides).config.hub
     assert (settings.cert, settings.key, settings.tokens, settings.worker_urls) == ("", "", "", [])
 
 

@@ -1,4 +1,4 @@
-"""[[syncer.mirrors]]: the settings, and the processes that the hub runs for them."""
+"""[[hub.mirrors]]: the settings, and the processes that the hub runs for them."""
 
 import os
 import shutil
@@ -10,7 +10,7 @@ import pytest
 
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema.diloco import MirrorConfig, SyncerConfig
+from torchtitan_diloco.config.schema.diloco import HubConfig, MirrorConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub import reports, spool_mirrors
 from torchtitan_diloco.hub.core.timeouts import Timeouts
@@ -37,30 +37,30 @@ needs_rsync = pytest.mark.skipif(
     ],
 )
 def test_a_wrong_table_is_refused(entries, message, tmp_path):
-    (tmp_path / "run.toml").write_text(f"[syncer]\nmirrors = [{entries}]\n")
+    (tmp_path / "run.toml").write_text(f"[hub]\nmirrors = [{entries}]\n")
     with pytest.raises(UserError, match=message) as refused:
         load_config(tmp_path / "run.toml", [])
     assert "SECRET" not in str(refused.value)
 
 
 def test_the_hub_of_a_local_run_leaves_the_sites_alone(tmp_path):
-    (tmp_path / server.CONFIG).write_text('[[syncer.mirrors]]\nremote = "a:/s"\n')
+    (tmp_path / server.CONFIG).write_text('[[hub.mirrors]]\nremote = "a:/s"\n')
     _, file, *overrides = server.hub(tmp_path).command
-    assert load_config(file, []).config.syncer.mirrors == [MirrorConfig(remote="a:/s")]
-    assert load_config(file, overrides).config.syncer.mirrors == []
+    assert load_config(file, []).config.hub.mirrors == [MirrorConfig(remote="a:/s")]
+    assert load_config(file, overrides).config.hub.mirrors == []
 
 
 def test_a_missing_program_is_named_before_the_hub_starts(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(UserError, match=r"hub.mirrors\[0\]: rclone is not installed"):
-        Mirrors(SyncerConfig(mirrors=[MirrorConfig(remote="rclone:store:b")]), tmp_path)
+        Mirrors(HubConfig(mirrors=[MirrorConfig(remote="rclone:store:b")]), tmp_path)
 
 
 @needs_rsync
 def test_each_spool_is_served_once_from_a_folder_of_its_own(tmp_path):
     entries = [MirrorConfig(remote=remote) for remote in ("a:/x/y", "a:/x-y")]
     entries.append(MirrorConfig(remote="b:/s", dir=str(tmp_path / "b")))
-    spools = Mirrors(SyncerConfig(spools=[f"{tmp_path}/b/"], mirrors=entries), tmp_path).spools
+    spools = Mirrors(HubConfig(spools=[f"{tmp_path}/b/"], mirrors=entries), tmp_path).spools
     assert len(spools) == len(set(spools)) == 3
     assert set(spools) == {spool_of(entry, tmp_path) for entry in entries}
 
@@ -91,7 +91,7 @@ def test_the_hub_waits_for_another_mirror_restarts_its_own_and_stops_it(tmp_path
     monkeypatch.setattr(spool_mirrors, "RESTART_S", 0.05)
     site = tmp_path / "a site; $(x)"
     (site / "up" / "run").mkdir(parents=True)
-    mirrors = Mirrors(SyncerConfig(mirrors=[MirrorConfig(remote=str(site), every_s=0.05)]), tmp_path)
+    mirrors = Mirrors(HubConfig(mirrors=[MirrorConfig(remote=str(site), every_s=0.05)]), tmp_path)
     (spool,) = mirrors.spools
 
     def carry(name: Path) -> psutil.Process:

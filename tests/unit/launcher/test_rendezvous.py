@@ -13,7 +13,7 @@ def config(folder: str = "", spools: tuple[str, ...] = ()) -> RunConfig:
     made.semi_sync.method = "diloco"
     made.transport.kind = "spool"
     made.transport.dir = folder
-    made.syncer.spools = list(spools)
+    made.hub.spools = list(spools)
     return made
 
 

@@ -195,6 +195,6 @@ def test_decoupled_comes_with_elastic_data_and_keeps_the_runs_tolerance(planned)
         "semi_sync.method": "decoupled",
         "data.assignment": "elastic",
         "semi_sync.found": "any",
-        "syncer.heartbeat_timeout_s": 45,
+        "hub.heartbeat_timeout_s": 45,
     }
     assert planned(UNEQUAL, more)["recommendation"]["settings"].items() >= expected.items()

@@ -59,13 +59,13 @@ def test_a_file_without_the_run_gets_the_hosts_figures_and_no_verdict(preflight)
 
 def test_an_incredible_step_time_gets_no_verdict_and_a_missing_certificate_a_warning(preflight):
     code, rows, shown = preflight(
-        RECIPE.with_name("quickstart.toml"), "--hub", "--transport.kind=hub", "--syncer.cert=no.pem"
+        RECIPE.with_name("quickstart.toml"), "--hub", "--transport.kind=hub", "--hub.cert=no.pem"
     )
     assert (code, rows["hub keeps up"], rows["certificate"]) == (0, "warn", "warn") and "--step-s" in shown
 
 
 def test_a_folder_that_cannot_be_written_fails(preflight):
-    code, rows, shown = preflight(RECIPE, "--hub", "--syncer.dir=hub/ca.pem/state")
+    code, rows, shown = preflight(RECIPE, "--hub", "--hub.dir=hub/ca.pem/state")
     assert (code, rows["writes"]) == (2, "fail") and "set hub.dir" in shown
 
 

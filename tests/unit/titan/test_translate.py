@@ -59,7 +59,7 @@ OURS = (
     "data.",
     "lighthouse.",
     "transport.",
-    "syncer.",
+    "hub.",
     "walltime.",
     "semi_sync.",
     "island.",

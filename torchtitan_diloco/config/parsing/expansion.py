@@ -13,7 +13,7 @@ from typing import Any
 
 from torchtitan_diloco.config.parsing.shell_words import Undefined, UnsupportedSyntax, escape, expand
 from torchtitan_diloco.config.schema.diloco import MirrorConfig
-from torchtitan_diloco.config.schema.fields import display_name, get, put
+from torchtitan_diloco.config.schema.fields import get, put
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.validation.errors import ConfigError, without_secrets
 from torchtitan_diloco.errors import Finding
@@ -42,13 +42,13 @@ ISLAND_PATHS = (
     "transport.dir",
 )
 HUB_PATHS = (
-    "syncer.cert",
-    "syncer.key",
-    "syncer.tokens",
-    "syncer.dir",
-    "syncer.spools",
-    "syncer.mirrors",
-    "syncer.worker_secret",
+    "hub.cert",
+    "hub.key",
+    "hub.tokens",
+    "hub.dir",
+    "hub.spools",
+    "hub.mirrors",
+    "hub.worker_secret",
     "alerts.webhook_file",
     "alerts.ping_file",
 )
@@ -92,7 +92,7 @@ def expand_paths(config: RunConfig) -> Expansion:
             return path
         if _exists_literally(key, path, Path(dump_folder) / config.job.name):
             note = Finding(
-                f'{display_name(key)}: "{path}" exists under this literal name and is not expanded',
+                f'{key}: "{path}" exists under this literal name and is not expanded',
                 "move it to use the expanded path",
                 severity="note",
             )
@@ -135,7 +135,7 @@ def unexpanded(config: RunConfig, keys: Collection[str] = PATHS) -> list[str]:
     """Return one message for each path in ``keys`` that could not be expanded on this machine."""
     return [
         Finding(
-            without_secrets(f'{display_name(key)}: cannot expand "{path}": {path.reason.message}'),
+            without_secrets(f'{key}: cannot expand "{path}": {path.reason.message}'),
             path.reason.remedy,
         )
         for key, path in path_items(config, keys)
@@ -155,7 +155,7 @@ def island_paths(config: RunConfig) -> list[str]:
 
 def hub_paths(config: RunConfig) -> list[str]:
     """Return the path settings that the hub uses."""
-    return [*HUB_PATHS, *([] if config.syncer.dir else [DUMP_FOLDER])]
+    return [*HUB_PATHS, *([] if config.hub.dir else [DUMP_FOLDER])]
 
 
 def require_expanded(config: RunConfig, keys: Collection[str] | None = None) -> None:

@@ -4,7 +4,6 @@ from collections.abc import Iterable
 from difflib import SequenceMatcher
 
 from torchtitan_diloco.config.schema.fields import (
-    display_name,
     is_array_of_tables,
     keys,
     kinds,
@@ -39,7 +38,7 @@ def _best(scored: Iterable[tuple[float, str]], limit: int = 3) -> list[str]:
 
 
 def _top_sections() -> str:
-    return ", ".join(display_name(section) for section in sections() if "." not in section)
+    return ", ".join(section for section in sections() if "." not in section)
 
 
 def keys_named(name: str) -> list[str]:
@@ -47,7 +46,7 @@ def keys_named(name: str) -> list[str]:
     name = _plain(name)
     name = _OTHER_TRAINERS.get(name, name)
     exact = [key for key in keys() if key.endswith(f".{name}")]
-    return [display_name(key) for key in exact or [key for key in keys() if key.endswith(f"_{name}")]][:3]
+    return (exact or [key for key in keys() if key.endswith(f"_{name}")])[:3]
 
 
 def unknown_key(path: str, options: Iterable[str] = ()) -> str:
@@ -68,13 +67,13 @@ def unknown_key(path: str, options: Iterable[str] = ()) -> str:
             bonus = _SAME_SECTION / 2
         else:
             bonus = 0.0
-        scored.append((_likeness(leaf, its_leaf) + bonus, display_name(name)))
+        scored.append((_likeness(leaf, its_leaf) + bonus, name))
     best = keys_named(path) if path in _OTHER_TRAINERS else list(dict.fromkeys(_best(scored)))
     if best:
         elsewhere = not best[0].startswith(f"{section}.")
         return f"unknown key{hint * elsewhere}; did you mean {' or '.join(best)}?"
     if section in sections():
-        return f"unknown key; [{display_name(section)}] has: {', '.join(kinds(sections()[section]))}{hint}"
+        return f"unknown key; [{section}] has: {', '.join(kinds(sections()[section]))}{hint}"
     return f"unknown key; sections: {_top_sections()}"
 
 
@@ -89,9 +88,8 @@ def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
 def unknown_section(path: str) -> tuple[str, str]:
     """Return the error message for an unknown table, and the schema's name of the closest section or ""."""
     leaf = path.rpartition(".")[2]
-    headers = {s: f"[{display_name(s)}]" for s in (*sections(), *TABLES)}
-    headers |= {key: f"[[{display_name(key)}]]" for key in keys() if is_array_of_tables(key)}
-    headers |= {display_name(name): header for name, header in headers.items()}
+    headers = {s: f"[{s}]" for s in (*sections(), *TABLES)}
+    headers |= {key: f"[[{key}]]" for key in keys() if is_array_of_tables(key)}
     scored = [(max(_likeness(path, s), _likeness(leaf, s.rpartition(".")[2])), h) for s, h in headers.items()]
     best = [ALIASES[path]] if path in ALIASES else list(dict.fromkeys(_best(scored)))
     if best:

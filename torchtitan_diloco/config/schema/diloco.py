@@ -1,4 +1,4 @@
-"""The TOML sections that TorchTitan does not have: data, island(s), lighthouse, transport, semi_sync, syncer, walltime,
+"""The TOML sections that TorchTitan does not have: data, island(s), lighthouse, transport, semi_sync, hub, walltime,
 slurm."""
 
 from dataclasses import dataclass, field
@@ -281,9 +281,8 @@ class MirrorConfig:
 
 
 @dataclass(kw_only=True, slots=True)
-class SyncerConfig:
-    """[hub]: the server that merges the islands' updates. Its earlier name, `[syncer]`, still works. All times are in
-    seconds"""
+class HubConfig:
+    """[hub]: the server that merges the islands' updates. All times are in seconds"""
 
     bind: Annotated[str, HOST_AND_PORT] = "127.0.0.1:29520"
     """HOST:PORT to listen on; port 0 takes a free one. Any address but loopback requires `tokens`."""

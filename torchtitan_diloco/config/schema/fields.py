@@ -107,13 +107,7 @@ def declared(marker: type[Marker], table: type = RunConfig) -> dict[str, Marker]
 
 
 def schema_name(path: str) -> str:
-    """Return the schema's name of a dotted key or section. Users may write [hub] for [syncer]."""
-    section, dot, rest = path.partition(".")
-    return f"syncer{dot}{rest}" if section == "hub" else path
-
-
-def display_name(path: str) -> str:
-    """Return the name by which messages call a dotted key or section: ``hub.cert`` for the schema's ``syncer.cert``."""
+    """Return the schema's name of a dotted key or section. Stored files and queued jobs may call the hub "syncer"."""
     section, dot, rest = path.partition(".")
     return f"hub{dot}{rest}" if section == "syncer" else path
 

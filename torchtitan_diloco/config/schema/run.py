@@ -8,12 +8,12 @@ from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.schema.diloco import (
     DataConfig,
     DataSource,
+    HubConfig,
     IslandConfig,
     IslandTable,
     LighthouseConfig,
     SemiSyncConfig,
     SlurmConfig,
-    SyncerConfig,
     TransportConfig,
     WalltimeConfig,
 )
@@ -60,6 +60,7 @@ __all__ = [
     "DataConfig",
     "DataSource",
     "DebugConfig",
+    "HubConfig",
     "IslandConfig",
     "IslandTable",
     "JobConfig",
@@ -78,7 +79,6 @@ __all__ = [
     "RunConfig",
     "SemiSyncConfig",
     "SlurmConfig",
-    "SyncerConfig",
     "TrainingConfig",
     "TransportConfig",
     "ValidationConfig",
@@ -118,7 +118,7 @@ class RunConfig:
         SemiSyncConfig,
         Agreed("islands must agree on what is sent when and on how it is merged (all but `guard`)"),
     ] = field(default_factory=SemiSyncConfig)
-    syncer: SyncerConfig = field(default_factory=SyncerConfig)
+    hub: HubConfig = field(default_factory=HubConfig)
     milestones: MilestonesConfig = field(default_factory=MilestonesConfig)
     alerts: Annotated[AlertsConfig, RunWide("the hub or `run` sends the alerts of all islands")] = field(
         default_factory=AlertsConfig

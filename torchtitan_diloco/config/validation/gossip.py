@@ -26,13 +26,13 @@ SUPPORTED = {
 UNSUPPORTED = (
     "semi_sync.",
     "debug.dump_sends",
-    "syncer.worker",
-    "syncer.spool",
-    "syncer.mirrors",
-    "syncer.wait_s",
-    "syncer.hang_timeout_s",
-    "syncer.save_",
-    "syncer.write_backlog_mb",
+    "hub.worker",
+    "hub.spool",
+    "hub.mirrors",
+    "hub.wait_s",
+    "hub.hang_timeout_s",
+    "hub.save_",
+    "hub.write_backlog_mb",
 )
 """Prefixes of the other keys that must keep their defaults."""
 

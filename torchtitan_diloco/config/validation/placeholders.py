@@ -14,7 +14,7 @@ _FOLDER = re.compile(r"/YOUR/SCRATCH\b")
 
 def placeholder_warnings(config: RunConfig) -> Iterator[Finding]:
     """Yield a warning for each placeholder in one island's settings. A job would notice most only after its queue."""
-    spools = [mirror.remote for mirror in config.syncer.mirrors]
+    spools = [mirror.remote for mirror in config.hub.mirrors]
     for key, values, pattern, wanted in (
         ("lighthouse.address", [config.lighthouse.address], _HOST, "the Lighthouse's host"),
         ("transport.urls", config.transport.urls, _HOST, "the hub's host"),

@@ -403,35 +403,35 @@ RULES: tuple[Rule, ...] = (
         for inside in ("comm.train_timeout_seconds", "comm.init_timeout_seconds")
     ),
     _rule(
-        "syncer.save_interval_s syncer.save_every",
+        "hub.save_interval_s hub.save_every",
         lambda interval, every: not interval or every == 1,
         "({0} s) replaces hub.save_every ({1}); remove one of them",
     ),
     _rule(
-        "syncer.workers syncer.worker_urls",
+        "hub.workers hub.worker_urls",
         lambda count, urls: not count or not urls,
         "({0}) starts local workers, and cannot be combined with the remote workers of hub.worker_urls; remove one "
         "of the two",
     ),
     _rule(
-        "syncer.worker_secret syncer.worker_urls",
+        "hub.worker_secret hub.worker_urls",
         lambda secret, urls: bool(secret) or not urls,
         "must name a file if hub.worker_urls is set, to authenticate requests; write a secret to the file with "
         "`openssl rand -hex 32`, and copy it to each worker",
     ),
     _rule(
-        "syncer.worker_urls syncer.cert",
+        "hub.worker_urls hub.cert",
         lambda urls, cert: not cert or all(url.startswith("https:") for url in urls),
         "must all begin with https if the hub has a certificate (hub.cert), because http would send the islands' "
         "tokens unencrypted",
     ),
     _rule(
-        "syncer.heartbeat_timeout_s lighthouse.heartbeat_interval_s transport.kind",
+        "hub.heartbeat_timeout_s lighthouse.heartbeat_interval_s transport.kind",
         lambda silence, beat, kind: not transport_traits(kind).uses_hub or beat < silence,
         "({0} s) must be more than lighthouse.heartbeat_interval_s ({1} s), the interval between island heartbeats",
     ),
     _rule(
-        "milestones.interval checkpoint.enable transport.kind semi_sync.method syncer.dir",
+        "milestones.interval checkpoint.enable transport.kind semi_sync.method hub.dir",
         lambda interval, enable, kind, method, hub_folder: (
             not interval
             or enable

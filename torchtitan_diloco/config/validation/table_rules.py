@@ -5,7 +5,6 @@ import os
 from collections.abc import Callable, Iterator
 
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.config.schema.fields import display_name
 from torchtitan_diloco.config.schema.ranges import shards
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.standalone import mirror
@@ -30,7 +29,7 @@ def broken_tables(config: RunConfig) -> Iterator[Broken]:
 
 
 def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
-    key, entries, valid = "syncer.mirrors", config.syncer.mirrors, []
+    key, entries, valid = "hub.mirrors", config.hub.mirrors, []
     for i, entry in enumerate(entries):
         try:
             mirror.check_settings(entry.remote, entry.bwlimit, entry.rsh)
@@ -101,7 +100,7 @@ def _twice(
             other = "" if values[before] == value else f" ({_quoted(values[before])}), written differently"
             yield (
                 (f"{table}[{i}].{key}",),
-                f"({_quoted(value)}) is already that of {display_name(table)}[{before}]{other}; remove one of them "
+                f"({_quoted(value)}) is already that of {table}[{before}]{other}; remove one of them "
                 f"or give it another {key}",
             )
         first.setdefault(meaning(value), i)

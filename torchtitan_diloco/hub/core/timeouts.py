@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from torchtitan_diloco.config.schema.diloco import SyncerConfig
+from torchtitan_diloco.config.schema.diloco import HubConfig
 from torchtitan_diloco.outer.stretch import MAX_STRETCH
 from torchtitan_diloco.runtime import time
 
@@ -32,7 +32,7 @@ class Timeouts:
     max_stretch: float = MAX_STRETCH
 
     @classmethod
-    def of(cls, config: SyncerConfig, resume_together: bool = False) -> "Timeouts":
+    def of(cls, config: HubConfig, resume_together: bool = False) -> "Timeouts":
         """Take the settings of [hub]."""
         return cls(
             config.heartbeat_timeout_s,

@@ -72,8 +72,8 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
     here = Path.cwd()
     state = folder_of(run.config)
     kept = _place(state) / milestones.FOLDER
-    spools = [Path(folder) for folder in run.config.syncer.spools]
-    spools += [spool_of(entry, state) for entry in run.config.syncer.mirrors]
+    spools = [Path(folder) for folder in run.config.hub.spools]
+    spools += [spool_of(entry, state) for entry in run.config.hub.mirrors]
 
     def rules(root: Path) -> Iterator[str]:
         for spool in spools:
@@ -103,7 +103,7 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
 def _inputs(run: Resolved) -> Iterator[Path]:
     """Yield the files and folders that `hub init` and `hub serve` read."""
     config = run.config
-    hub = config.syncer
+    hub = config.hub
     yield run.path
     secrets = (
         hub.cert,

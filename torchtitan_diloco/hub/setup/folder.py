@@ -14,7 +14,7 @@ from pathlib import Path
 
 import tomli_w
 
-from torchtitan_diloco.config.schema.diloco import SyncerConfig
+from torchtitan_diloco.config.schema.diloco import HubConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_authority, require_hosts
@@ -25,7 +25,6 @@ CONFIG, TOKENS, SITES = "hub.toml", "tokens.toml", "sites"
 CA_CERT, CA_KEY, CERT, KEY = "ca.pem", "ca.key", "hub.pem", "hub.key"
 SITE_TOKEN, SITE_SETTINGS = "island.token", "settings.toml"
 ROLE_FILES = tuple(f"{role}.{kind}" for role in (OPERATOR, READER) for kind in ("token", "header"))
-_CONFIG_NOTE = "# [syncer] is another name for [hub]. Messages call its keys hub.cert, hub.dir and so on.\n"
 
 
 class HubFolder:
@@ -57,11 +56,11 @@ class HubFolder:
             tokens = {
                 name: new_token() for name in (*(f"island-{i}" for i in range(islands)), OPERATOR, READER)
             }
-            syncer = {"cert": CERT, "key": KEY, "tokens": TOKENS, "dir": "hub-state"}
+            files = {"cert": CERT, "key": KEY, "tokens": TOKENS, "dir": "hub-state"}
             everywhere = "[::]" if any(":" in host for host in hosts) else "0.0.0.0"
             config = {
                 "job": {"name": run},
-                "syncer": {"bind": f"{everywhere}:{port}", **syncer},
+                "hub": {"bind": f"{everywhere}:{port}", **files},
                 "milestones": {"interval": milestone_interval},
             }
             for island in range(islands):
@@ -75,7 +74,7 @@ class HubFolder:
                     CA_KEY: authority.key_pem,
                     KEY: hub.key_pem,
                     TOKENS: tomli_w.dumps(tokens),
-                    CONFIG: _CONFIG_NOTE + tomli_w.dumps(config),
+                    CONFIG: tomli_w.dumps(config),
                 }
             )
         return hub
@@ -175,15 +174,15 @@ class HubFolder:
             raise UserError(f"{self.path} has no {CONFIG}; give the run's TOML file instead of the folder")
         try:
             config = tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))
-            syncer = config.get("syncer", {}) | config.get("hub", {})
+            hub = config.get("syncer", {}) | config.get("hub", {})
             for key, name in (("tokens", TOKENS), ("cert", CERT)):
-                given = os.path.expandvars(os.path.expanduser(syncer.get(key, name)))
+                given = os.path.expandvars(os.path.expanduser(hub.get(key, name)))
                 if (self.path / given).resolve() != (self.path / name).resolve():
                     raise UserError(
                         f"hub.{key}: {self.path / CONFIG} names {given}, but this command changes {name}; set it back, "
                         "or edit that file yourself"
                     )
-            bind = syncer.get("bind", SyncerConfig().bind)
+            bind = hub.get("bind", HubConfig().bind)
             return str(config["job"]["name"]), int(bind.rpartition(":")[2])
         except (ValueError, LookupError, TypeError, AttributeError) as error:
             raise UserError(

@@ -36,7 +36,7 @@ class RunHubFolder(HubFolder):
     def __init__(self, run: Resolved) -> None:
         require_expanded(run.config, hub_paths(run.config))
         _require_settings(run)
-        self._run, hub = run, run.config.syncer
+        self._run, hub = run, run.config.hub
         super().__init__(Path(hub.tokens).parent)
         self._table = Path(hub.tokens).name
         self._cert, self._key = (str(Path(file).absolute()) for file in (hub.cert, hub.key or hub.cert))
@@ -45,7 +45,7 @@ class RunHubFolder(HubFolder):
     def has_authority(self) -> bool:
         """Whether the sites need the folder's CA, which may have yet to be created."""
         is_new = not Path(self._cert).exists()
-        return bool(self._run.config.syncer.cert) and (is_new or (self.path / CA_CERT).exists())
+        return bool(self._run.config.hub.cert) and (is_new or (self.path / CA_CERT).exists())
 
     @property
     def can_issue(self) -> bool:
@@ -130,7 +130,7 @@ class RunHubFolder(HubFolder):
 
     def _settings(self) -> tuple[str, int]:
         config = self._run.config
-        return config.job.name, int(config.syncer.bind.rpartition(":")[2])
+        return config.job.name, int(config.hub.bind.rpartition(":")[2])
 
 
 def _urls(run: Resolved) -> list[str]:
@@ -147,13 +147,13 @@ def _require_settings(run: Resolved) -> None:
             f'{run.path} names no hub; under [transport], set kind = "hub" and urls = ["https://HOST:29520"], with a '
             'semi_sync.method such as "diloco"'
         )
-    places, hub = [urlsplit(url) for url in urls], config.syncer
+    places, hub = [urlsplit(url) for url in urls], config.hub
     if hub.cert and (plain := [place.geturl() for place in places if place.scheme != "https"]):
         raise UserError(f"transport.urls: {plain[0]} must begin with https://, since hub.cert is set")
     missing = {} if hub.tokens else {"tokens": TOKENS}
     if not hub.cert and any(place.scheme == "https" for place in places):
         missing |= {"cert": CERT, "key": hub.key or KEY}
-    if urls and "syncer.bind" not in run.written and hub.bind != bind_for(urls):
+    if urls and "hub.bind" not in run.written and hub.bind != bind_for(urls):
         missing["bind"] = bind_for(urls)
     if missing:
         lines = ", ".join(tomli_w.dumps(missing).splitlines())

@@ -36,7 +36,7 @@ class Owner:
 
 def folder_of(config: RunConfig) -> Path:
     """Return the folder of the hub's durable state."""
-    return Path(config.syncer.dir or Path(config.job.dump_folder) / config.job.name / "syncer")
+    return Path(config.hub.dir or Path(config.job.dump_folder) / config.job.name / "syncer")
 
 
 def owner_of(folder: Path) -> Owner | None:

@@ -15,7 +15,7 @@ from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.fields import keys
 
 TWO_SITES = """
-[syncer]
+[hub]
 dir = "$HUB_DISK/state"
 [[islands]]
 id = 0
@@ -48,8 +48,8 @@ def load(*overrides: str, text: str = "") -> Resolved:
 def setting(key: str, path: str) -> list[str]:
     lists = {
         "data.sources": [{"path": path, "prepare_from": path}],
-        "syncer.spools": [path],
-        "syncer.mirrors": [{"remote": "site:/spool", "dir": path}],
+        "hub.spools": [path],
+        "hub.mirrors": [{"remote": "site:/spool", "dir": path}],
     }
     return [f"--{key}", json.dumps(lists[key]) if key in lists else path]
 

@@ -12,8 +12,8 @@ MISTAKES = {
         "FILE:2: island.advertise: must be one interface or one address",
     ),
     "a hub that gives islands up between two signs of life": (
-        '[transport]\nkind = "hub"\n[syncer]\nheartbeat_timeout_s = 0.01',
-        "FILE:4: syncer.heartbeat_timeout_s: (0.01 s) must be more than lighthouse.heartbeat_interval_s",
+        '[transport]\nkind = "hub"\n[hub]\nheartbeat_timeout_s = 0.01',
+        "FILE:4: hub.heartbeat_timeout_s: (0.01 s) must be more than lighthouse.heartbeat_interval_s",
     ),
 }
 

@@ -59,7 +59,7 @@ ADDRESSES = [
     '[transport]\nurls = ["https://hunter2@hub.example.org"]',
     '[lighthouse]\naddress = "http://me:hunter2@hub.example.org:29510"',
     '[lighthouse]\naddress = "me:hunter2@hub.example.org:29510"',
-    '[syncer]\nbind = "me:hunter2@hub.example.org"',
+    '[hub]\nbind = "me:hunter2@hub.example.org"',
 ]
 
 

@@ -39,7 +39,7 @@ def test_fresh_run_ignores_state_in_syncer_dir(tmp_path: Path, plan: Plan) -> No
     leave_state(tmp_path / "hub", "an earlier run")
     config = RunConfig()
     config.semi_sync.method, config.transport.kind = "diloco", "hub"
-    config.syncer.dir = str(tmp_path / "hub")
+    config.hub.dir = str(tmp_path / "hub")
     run = RunFolder(tmp_path / "trial")
     said = Console(file=StringIO(), width=500)
     try:
@@ -106,7 +106,7 @@ def test_a_hub_that_has_kept_nothing_yet_makes_the_folder_nobody_s(tmp_path: Pat
 
 def test_an_export_never_reads_the_next_runs_hub(tmp_path: Path) -> None:
     hub, config = tmp_path / "hub", RunConfig()
-    config.syncer.dir = str(hub)
+    config.hub.dir = str(hub)
     (tmp_path / "run.json").write_text('{"run_id": "first"}')
     leave_state(hub, "first")
     assert hub in _hub_folders(tmp_path, config)

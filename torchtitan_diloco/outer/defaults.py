@@ -1,0 +1,37 @@
+"""The defaults that a run began with, as islands and hubs pass them on."""
+
+from enum import IntEnum
+from typing import Any
+
+import msgspec
+
+
+class Source(IntEnum):
+    """Where an island has its defaults from. A higher source takes precedence."""
+
+    RELEASE = 0
+    """The installed release, because nothing at the island's site shows that the run has begun."""
+    ORIGIN = 1
+    """In part the checkpoint that the run branches from."""
+    RUN = 2
+    """The run itself, which has begun."""
+
+
+class RunDefaults(msgspec.Struct, frozen=True):
+    """The value that each kept key has if the file does not set it. Islands never compare these.
+
+    Attributes:
+        values: Dotted key -> JSON value. Empty if the trainer was not configured from a TOML file.
+    """
+
+    values: dict[str, Any] = msgspec.field(default_factory=dict)
+    source: Source = Source.RELEASE
+
+    def as_begun(self) -> "RunDefaults":
+        """Return these defaults as those of a run that has begun with them."""
+        return RunDefaults(self.values, Source.RUN)
+
+    def yields_to(self, other: "RunDefaults") -> bool:
+        """Return whether an island must read its file again with the ``other`` defaults, before it joins."""
+        are_known = bool(self.values and other.values)
+        return are_known and self.source < other.source and self.values != other.values
