@@ -40,9 +40,8 @@ from torchtitan_diloco.net.http_client import (
 )
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.outer.amendments import NEWER, amended
+from torchtitan_diloco.outer.amendments import amended
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.rollback import UPGRADE
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
 
@@ -178,12 +177,8 @@ class ControlServer:
         with self._lock:
             states = list(self._shelf.values())
         changed = sorted(amended(states[-1].amendments)) if states else []
-        # Earlier versions report the unknown key as a setting that differs, and exit.
-        upgrade = {UPGRADE: True} if states and states[-1].rollbacks else {}
-        # They take a key whose value is None for an absent one.
-        newer = {one.marker: key in changed or None for key, one in NEWER.items()}
         amendments = {AMENDED: changed} if changed else {}
-        return self._refused(request) or JSONResponse(self._settings | upgrade | newer | amendments)
+        return self._refused(request) or JSONResponse(self._settings | amendments)
 
     async def _first(self, request: Request) -> Response:
         """Return the first slot that the requester can join: null until it is admitted, 503 while the exchange is busy."""
@@ -343,9 +338,6 @@ class PeerClient:
     def settings(self) -> tuple[dict[str, Any], list[str]]:
         """Return the peer's settings and the run's amended settings."""
         found = dict(self._get("/settings").json())
-        # These keys are no settings. They only make older releases refuse a run that they would misread.
-        for key in (UPGRADE, *(one.marker for one in NEWER.values())):
-            found.pop(key, None)
         return found, list(found.pop(AMENDED, []))
 
     def probe(self, me: Peer) -> Peer | None:
@@ -358,10 +350,6 @@ class PeerClient:
         except msgspec.DecodeError as error:
             raise ValueError(str(error)) from error
         return peer
-
-    def can_amend(self, key: str) -> bool:
-        """Whether the peer's release has this setting of ``amendments.NEWER``."""
-        return NEWER[key].marker in self._get("/settings").json()
 
     def state(self) -> dict[str, Any]:
         found = dict(self._get("/state").json())

@@ -2,10 +2,8 @@
 
 import logging
 import math
-from contextlib import suppress
 from dataclasses import replace
 
-import httpx
 import torch
 
 from torchtitan_diloco.address import advertised
@@ -13,7 +11,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.gloo.connection import Connection
-from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, ControlServer, PeerClient
+from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.membership import Peer
 from torchtitan_diloco.exchange.gloo.slot_exchange import SlotExchange
 from torchtitan_diloco.exchange.gloo.state_transfer import StateTransfer
@@ -213,19 +211,6 @@ class GlooTransport(Transport):
             return None
         progress = self._slots.traffic.progress(waiting.slot) or self._states.rendezvous.progress()
         return waiting.more(progress)
-
-    def lacking(self, key: str) -> str:
-        members = self._connection.members()
-        for peer in self._connection.membership.peers:
-            if peer.member not in members:
-                continue
-            with (
-                suppress(httpx.HTTPError, ValueError),
-                PeerClient(peer.url, peer.run_id, PEER_TIMEOUT_S) as client,
-            ):
-                if not client.can_amend(key):
-                    return f"island {peer.island}"
-        return ""
 
     @property
     def is_rolled_back(self) -> bool:

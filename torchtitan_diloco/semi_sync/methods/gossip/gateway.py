@@ -9,7 +9,6 @@ from torchtitan_diloco.exchange.gossip.state_transfer import serve_state
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.net.inbox import Status
-from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.membership import GossipMembership
@@ -21,7 +20,6 @@ from torchtitan_diloco.semi_sync.waiting import in_background, wait_for
 T = TypeVar("T")
 
 POLL_S = 0.5
-PROTOCOL = 1
 
 
 class Gateway:
@@ -43,11 +41,7 @@ class Gateway:
         """Open the mailbox and serve ``state`` to joining islands."""
         setup = self._setup
         assert setup.make_mailbox is not None
-        settings = setup.settings | {
-            **markers(setup.settings),
-            "the model's parameters": state.layout(),
-            "the gossip protocol": PROTOCOL,
-        }
+        settings = setup.settings | {"the model's parameters": state.layout()}
         status = Status(
             setup.island, setup.incarnation, turn=turn_of(state.round), trained=trained, settings=settings
         )

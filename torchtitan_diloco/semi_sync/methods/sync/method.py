@@ -22,7 +22,6 @@ from torchtitan_diloco.island.replica import combine
 from torchtitan_diloco.outer.data_assignment import expand as expand  # a released name of this module
 from torchtitan_diloco.outer.data_assignment import held_streams, share_of
 from torchtitan_diloco.outer.data_assignment import stream as stream  # a released name of this module
-from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Discarded, SemiSync, Setup, register_semi_sync
@@ -76,7 +75,6 @@ class GradientSync(SemiSync):
         layouts = json.dumps(self.group.all_gather(self.replica.layout()))
         settings = {
             **setup.settings,
-            **markers(setup.settings),
             "ranks": self.group.size,
             "the ranks' shards": hashlib.sha256(layouts.encode()).hexdigest()[:16],
         }
