@@ -13,7 +13,6 @@ from torchtitan_diloco.config.schema.diloco import (
     MergeConfig,
     TransportConfig,
 )
-from torchtitan_diloco.config.validation.consistency import comparable
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
@@ -24,7 +23,6 @@ from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.compression import Compressor
 
 RUN = "run"
-NEWER_CODEC_KEYS = ("error_decay", "result", "result_feedback")
 
 
 def fragments_of(sizes: tuple[int, ...]) -> tuple[Fragment, ...]:
@@ -44,7 +42,9 @@ def settings_of(islands: int, codec: CodecConfig, steps: int) -> dict[str, Any]:
         "semi_sync.codec.density": codec.density,
         "semi_sync.codec.rounding": codec.rounding,
         "semi_sync.codec.error_feedback": codec.error_feedback,
-        **comparable({f"semi_sync.codec.{key}": getattr(codec, key) for key in NEWER_CODEC_KEYS}),
+        "semi_sync.codec.error_decay": codec.error_decay,
+        "semi_sync.codec.result": codec.result,
+        "semi_sync.codec.result_feedback": codec.result_feedback,
         "semi_sync.merge.method": "mean",
         "semi_sync.merge.weight": "tokens",
         "semi_sync.outer.lr": 0.7,

@@ -27,6 +27,7 @@ from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.outer import first_sequence
+from torchtitan_diloco.outer.compared import TITAN_SERIES
 from torchtitan_diloco.planning.resources import checkpoint_size
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
@@ -75,12 +76,11 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         config.compile.enable &= cpu.accelerator_present()  # TorchTitan's flavors compile by default
     is_chat = not config.data.sources and chat_file(config.training) is not None
     shared = agreement(config)
-    if is_chat and config.training.chat_encoding != "torchtitan":
+    if is_chat:
         shared[CHAT_ENCODING] = config.training.chat_encoding
     if config.semi_sync.traits.per_step:
         shared |= lockstep_agreement(config)
-        if V04:  # the versions lay out their gradients differently
-            shared["the TorchTitan version (absent = 0.3)"] = SERIES
+        shared[TITAN_SERIES] = SERIES
     warns = not quiet and os.environ.get("RANK", "0") == "0"
     if note := graphs_off_note(config):
         if warns:
@@ -95,7 +95,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
             logger.warning("%s", warning)
         digests = [one["digest"] for one in corpora.values()]
         config.data.held_out_from = placement = held_out_placement(config)
-        if config.data.held_out and placement != "end":
+        if config.data.held_out:
             shared[HELD_OUT_FROM] = placement
         shared |= corpus_agreement(config, digests)
         replaced["dataloader"] = CorpusDataLoader.Config(

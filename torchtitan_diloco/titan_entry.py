@@ -79,7 +79,6 @@ class FlaggedConfig(DiLoCoTrainer.Config):
         folder = Path(getattr(self, "dump_folder"))  # noqa: B009
         if re.fullmatch(r"island-\d+", folder.name):
             setattr(self, "dump_folder", str(folder.parent / f"island-{self.island.id}"))  # noqa: B010
-        # A flag may set a key that was omitted at its default.
         changed = {
             key: value for key, value in self._changes().items() if key in self.agreement or must_agree(key)
         }

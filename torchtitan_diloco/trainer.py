@@ -35,6 +35,7 @@ from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, NOT_JOINE
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.observe.reading import HUB
 from torchtitan_diloco.outer import first_sequence
+from torchtitan_diloco.outer.compared import FROZEN
 from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
@@ -268,7 +269,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self._follow_budget()
         # Frozen parameters are never exchanged, so the join checks that all islands have loaded the same ones.
         if self._exchanged.omitted:
-            self.config.agreement[frozen.SETTING] = frozen.checksum(self._exchanged)
+            self.config.agreement[FROZEN] = frozen.checksum(self._exchanged)
         asked, is_loaded = getattr(self.checkpointer, "asked_step", (-1, False))
         self._load_step = LoadStepCheck(
             self.trace, self.method, asked, is_loaded, self.config.semi_sync.sync_every
@@ -399,10 +400,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if self.step == 0 or getattr(self.checkpointer, "began_with", None):
             batches, digest = peek(open_batches, config.training.seq_len)
             if digest := self.group.broadcast(digest):
-                name = first_sequence.setting_name(config.island.id, digest, config.loader_ranks)
-                settings[first_sequence.RECORDED] = name
+                settings[first_sequence.RECORDED] = first_sequence.FirstSequence(
+                    island=config.island.id, digest=digest, loader_ranks=config.loader_ranks
+                )
         if recorded := settings.get(first_sequence.RECORDED):
-            config.agreement[recorded] = None
+            config.agreement[first_sequence.SETTING] = recorded
         return batches
 
     def _attempt(self, data_iterator: Iterator[Batch], step: int) -> None:

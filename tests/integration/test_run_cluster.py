@@ -308,7 +308,7 @@ def test_islands_with_different_corpora_refuse_to_train_together_naming_the_mani
     fatal = [state for state in states if state["state"] == "fatal"]
     assert fatal
     for state in fatal:
-        assert "must agree on data manifest: " in state["reason"]
+        assert "must agree on data.manifest: " in state["reason"]
         assert all(digest in state["reason"] for digest in digests)
     # The other island may only have seen its peer leave. It has not trained either, and can be restarted.
     assert {state["state"] for state in states} <= {"fatal", "resume"}

@@ -198,7 +198,7 @@ def test_islands_with_different_layouts_are_refused_in_one_sentence(tmp_path: Pa
         assert state["state"] == "fatal"
         assert re.match(
             r"island 1 and island 0 must agree on optimizer.lr: 0.5 here, 0.001 there; ranks: 2 here, 1 there; "
-            r"the ranks' shards: ",
+            r"ranks.shards: ",
             state["reason"],
         )
         assert started[1].output.count(f"error: {state['reason']}\n") == 1

@@ -52,9 +52,9 @@ def test_missing_input_is_reported_in_one_line(parse, capsys):
     assert line.startswith("error: ") and "assets/hf/Llama-3.1-8B" in line
 
 
-def test_a_flag_for_a_key_that_is_omitted_at_its_default_reaches_the_other_islands(parse):
+def test_a_flag_for_a_compared_key_reaches_the_other_islands(parse):
     key = "semi_sync.merge.ties_density"
-    assert key not in parse("--config", "quickstart").agreement
+    assert parse("--config", "quickstart").agreement[key] == 0.1
     assert parse("--config", "quickstart", f"--{key}", "0.5").agreement[key] == 0.5
 
 
@@ -65,4 +65,4 @@ def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples
     assert flagged.agreement[HELD_OUT_FROM] == "blocks"
     config = flagged._final(load_config(config_registry.CONFIGS / "quickstart.toml"))
     assert config.dataloader.held_out_from == config.recorded_settings["data"]["held_out_from"] == "end"
-    assert HELD_OUT_FROM not in config.agreement
+    assert config.agreement[HELD_OUT_FROM] == "end"

@@ -14,7 +14,6 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.observe.events import INCARNATION
-from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
@@ -78,12 +77,6 @@ def test_every_way_to_change_a_setting_gives_the_island_of_our_own_entry_point(e
         "semi_sync",
     ):
         assert getattr(config, name) == getattr(expected, name)
-
-
-def test_the_guard_settings_that_release_0_5_listed_do_not_keep_an_island_out(enter):
-    agreed = enter("small_diloco").agreement
-    released = agreed | {"semi_sync.guard.skip_bad_steps": False}
-    assert differences(agreed, released, ()) == differences(released, agreed, ()) == []
 
 
 def test_the_trainer_gets_the_address_of_a_moved_lighthouse(enter):

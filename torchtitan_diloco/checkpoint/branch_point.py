@@ -14,6 +14,7 @@ from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.amendments import Amendment, amended, history, in_order
 from torchtitan_diloco.outer.budget import AgreedBudget, merged_tokens
+from torchtitan_diloco.outer.compared import MANIFEST
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.leases import run_positions
 
@@ -180,7 +181,7 @@ class BranchPoint:
         """
         description, settings = self.stored.description, self.hub_settings
         order, own = self.record.get("order"), self.record.get("positions")
-        if "data manifest" in settings:
+        if MANIFEST in settings:
             order = {"seed": settings["data.seed"], "shards": settings["data.shards"]}
         if order is None:
             if (loader := self._loader_state()) is None:

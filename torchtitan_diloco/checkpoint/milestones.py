@@ -30,6 +30,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
 from torchtitan_diloco.durable import sync, write_whole
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
 
 if TYPE_CHECKING:
     from torchtitan_diloco.checkpoint.outer import Allocate, State
@@ -41,7 +42,8 @@ FOLDER = "milestones"
 DISCARDED = "discarded"
 """Subfolder of ``FOLDER`` for the milestones of abandoned histories. Only those of an overtaking are deleted."""
 MANIFEST = "milestone.json"
-FORMAT = 1
+FORMAT = 2
+READABLE = (1, FORMAT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +108,9 @@ def read_milestone(path: Path) -> Milestone:
     try:
         content = json.loads((path / MANIFEST).read_bytes())
         found, checksum = content["format"], content.pop("checksum")
-        if found == FORMAT and checksum == _checksum(content):
+        if found in READABLE and checksum == _checksum(content):
+            if found == 1 and content["hub"]:
+                content["hub"]["spec"] = migrate_terms(content["hub"]["spec"])
             files = {name: (size, digest) for name, (size, digest) in content["files"].items()}
             return Milestone(path, content["step"], content["time"], files, content["outer"], content["hub"])
     except FileNotFoundError:
@@ -115,8 +119,8 @@ def read_milestone(path: Path) -> Milestone:
         found = FORMAT
     raise ValueError(
         f"its {MANIFEST} is damaged"
-        if found == FORMAT
-        else f"it has format {found!r}, this version reads {FORMAT}"
+        if found in READABLE
+        else f"it has format {found!r}, this version reads {FORMAT}; upgrade torchtitan-diloco"
     )
 
 

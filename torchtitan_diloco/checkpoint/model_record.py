@@ -25,6 +25,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.identity import Identity
+from torchtitan_diloco.store.migrations.model_record import migrate_record_settings
 
 RECORD_FILE = "model_record.json"
 AVERAGED = "averaged.json"
@@ -32,7 +33,7 @@ AVERAGED = "averaged.json"
 EXPORTED_BY = {"exported_by": "torchtitan-diloco"}
 """Marks an export in safetensors files, which has no record. It stands in the metadata of their index."""
 TOKENIZER = "tokenizer"
-FORMAT = 1
+FORMAT = 2
 BOS = "documents_begin_with_bos"
 """The key in the settings for ``framing.trains_with_bos``. Records from before 0.5.0 lack it."""
 LONGEST_SEQUENCE = "longest_sequence"
@@ -82,12 +83,14 @@ class ModelRecord:
             return None
         try:
             content = json.loads((folder / RECORD_FILE).read_bytes())
-            if content["format"] != FORMAT:
+            if content["format"] not in (1, FORMAT):
                 raise UserError(
                     f"{setting}: {folder / RECORD_FILE} has format {content['format']!r}; upgrade torchtitan-diloco"
                 )
             if content.pop("checksum") != _checksum(content):
                 raise ValueError(f"{RECORD_FILE} does not match its checksum")
+            if content["format"] == 1:
+                content["settings"] = migrate_record_settings(content["settings"])
             record = cls(content["identity"], content["settings"])
             for name, digest in content["tokenizer"].items() if tokenizer else ():
                 record.tokenizer[name] = (folder / TOKENIZER / name).read_bytes()

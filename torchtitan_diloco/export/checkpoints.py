@@ -35,6 +35,7 @@ from torchtitan_diloco.island import frozen
 from torchtitan_diloco.observe.reading import latest_event, read_state
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.stored import island_folders, load_hub_state
+from torchtitan_diloco.outer.compared import FROZEN
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.lineage import tokens_of
@@ -307,7 +308,7 @@ def _hub_milestones(run: Path, config: RunConfig) -> list[Checkpoint]:
 
 def _of_milestone(island: int | None, milestone: Milestone) -> Checkpoint:
     outer = _outer(milestone.path)
-    if milestone.hub and frozen.SETTING in milestone.hub["spec"]["settings"]:
+    if milestone.hub and FROZEN in milestone.hub["spec"]["settings"]:
         outer[frozen.MARK] = True
     return Checkpoint(island, milestone.step, milestone.path, milestone.files, outer, milestone)
 

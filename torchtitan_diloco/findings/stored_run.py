@@ -25,7 +25,6 @@ from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.validation.consistency import (
-    MANIFEST,
     agreed_settings,
     corpus_agreement,
     must_agree,
@@ -63,8 +62,8 @@ from torchtitan_diloco.net.run_terms import fetch_terms
 from torchtitan_diloco.observe.requests import asked
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.outer.amendments import TOKENS, Amendment, amended, differences
+from torchtitan_diloco.outer.compared import MANIFEST
 from torchtitan_diloco.outer.description import agreed_in
-from torchtitan_diloco.outer.features import required_by
 from torchtitan_diloco.outer.leases import ELASTIC
 
 COUNT = "semi_sync.num_islands"
@@ -257,7 +256,7 @@ def _hub_verdict(config: RunConfig, hub: Described, mine: Settings, exempt: Coll
     from torchtitan_diloco.net.hub_messages import RunSpec  # slow: imports torch
 
     stored = RunSpec.from_json(hub["terms"])
-    spec = replace(stored, settings=mine, features=tuple(required_by(mine)))
+    spec = replace(stored, settings=mine)
     why = stored.disagreement(spec, exempt)
     try:
         spec.require_change_of(stored, why, amend=config.island.amend)

@@ -1,6 +1,5 @@
 """Refuse an edition that would change a run which began without it, and name the keys to keep."""
 
-import json
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -12,8 +11,9 @@ from torchtitan_diloco.config.schema.fields import get, items
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import must_agree
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.storage.ownership import STATE, folder_of
+from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.outer.amendments import AMENDABLE
+from torchtitan_diloco.store.hub_terms import stored_manifest
 
 _OF_STORED_FILES = (".bos", "checkpoint.keep_latest_k")
 """Endings of the keys that islands do not compare, but whose change would replace a corpus or delete checkpoints."""
@@ -58,10 +58,7 @@ def hub_state(config: RunConfig) -> dict[str, Any]:
     """Return the manifest of the state of the run's hub; nothing if that is not on this machine."""
     if not config.transport.traits.uses_hub:
         return {}
-    try:
-        return dict(json.loads((folder_of(config) / STATE).read_bytes()))
-    except (OSError, ValueError, TypeError):  # the hub reports a damaged state
-        return {}
+    return stored_manifest(folder_of(config))
 
 
 def _require_values(config: RunConfig, earlier: Mapping[str, Any]) -> None:

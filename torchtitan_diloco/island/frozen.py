@@ -19,11 +19,6 @@ from torchtitan_diloco.titan.tensors import canonical_layout
 MARK = "without_frozen"
 """Key in a checkpoint's outer.json if its outer state omits frozen parameters."""
 
-SETTING = (
-    "the frozen parameters (start all islands from the same weights, or set island.exchange_frozen on all)"
-)
-"""Label of the checksum that islands compare when they join."""
-
 
 def freeze(
     model_parts: Sequence[nn.Module], modules: Sequence[str], group: IslandGroup | None = None

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import agreement, load_config
-from torchtitan_diloco.config.schema.fields import items
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.errors import UserError
@@ -135,9 +134,6 @@ def _require_agreement(before: RunConfig, now: RunConfig, holds: str, but: Colle
     if now.data.assignment == "elastic" and "data.assignment" in differing:
         differing.remove("data.assignment")
     if differing:
-        # The agreement omits some keys at their own defaults, which an edition may have replaced.
-        old = dict(items(before)) | old
-        new = dict(items(now)) | new
         changes = "; ".join(f"{key} was {shown(old.get(key))}, is {shown(new.get(key))}" for key in differing)
         raise UserError(
             f"{holds} with other settings ({changes}); set them back, "

@@ -21,22 +21,15 @@ from torchtitan_diloco.config.schema.outer import (
 )
 from torchtitan_diloco.config.schema.ranges import OUTER_LR, Range
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.errors import OtherRelease
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.validation import described
 from torchtitan_diloco.outer.amendments import NEWER, TOKENS, differences, differing_values
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS, remedy
-from torchtitan_diloco.outer.features import (
-    FEATURES,
-    MARKER,
-    MissingFeature,
-    Requirement,
-    installed_plugins,
-    newest_version,
-    require,
-    required_by,
-)
+from torchtitan_diloco.outer.compared import UNFUSED_RDA, describe_differences
+from torchtitan_diloco.outer.first_sequence import FirstSequence
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, averaged_names
 from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM, changed, identity_in
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
@@ -48,7 +41,7 @@ from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.plugin_options import options_in
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.registry import Shape
+from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Shape, installed, require_outer_optimizer
 from torchtitan_diloco.outer.schema import LARGEST, convert
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import FragmentState, OuterState
@@ -71,25 +64,8 @@ Section = TypeVar("Section", CodecConfig, MergeConfig, OptimizerStateConfig, Out
 Layout = tuple[tuple[tuple[str, tuple[int, ...]], ...], ...]
 """For each fragment, the name and shape of each tensor. A tensor that is split by rows has the shape of its part."""
 
-BUDGETED = "budgeted"
-"""Holds the layout in a spec with a token budget. Hubs and workers without budgets miss the layout, and reject the spec."""
-
-OWN_RESULT = "with_result_encoding"
-"""Holds the layout in the same way if the merged delta has settings of its own, which earlier versions would ignore."""
-
-REQUIRES = "requires"
-"""Holds the layout and the list of features if the run uses any of ``outer.features``. It is the last such wrapper."""
-
-UNVERSIONED_REFUSAL = "invalid literal for int()"
-"""Part of the error with which a hub of 0.3.0 or older rejects a spec with ``REQUIRES``."""
-
-DECODES_FOR_RDA = "the rounding of RDA in release 0.3.0"
-"""A setting of the islands that replay a tape of that release, or an earlier one."""
-
 HUB = -1
 """Island id used when the hub encodes."""
-
-CHOSEN_MOMENTS = "tensors_with_chosen_moments"
 
 CHANGEABLE = (
     "semi_sync.",
@@ -98,9 +74,7 @@ CHANGEABLE = (
     "transport.",
     "data.assignment",
     "data.loader_ranks",
-    "the arithmetic of slots",
-    DECODES_FOR_RDA,
-    MARKER,
+    UNFUSED_RDA,
 )
 """Prefixes of the settings that ``island.amend`` may change, apart from ``_PARTITION``. No other setting may change."""
 _PARTITION = ("semi_sync.fragment", "semi_sync.module_fqns_per_fragment")
@@ -121,7 +95,9 @@ _RequiredSettings = TypedDict(
         "semi_sync.num_islands": _Count,
         "semi_sync.sync_every": _Count,
         "training.steps": _Count,
-        "training.tokens": NotRequired[_Count],
+        "training.tokens": NotRequired[_Count | None],
+        "model.identity": NotRequired[dict[str, Any]],
+        "data.first_sequence": NotRequired[FirstSequence],
         "semi_sync.outer.lr": _Factor,
         "semi_sync.outer.momentum": _Factor,
         "semi_sync.outer.adaptive": NotRequired[bool],
@@ -141,9 +117,10 @@ class RunSpec:
         settings: Dotted key -> JSON value, as islands compare them.
         sizes: Number of values in each fragment.
         hand_over: See ``OuterState``.
-        tensors: Empty in runs with the plain mean, outer SGD and no averaged buffers, which 0.1.0 can join.
-        features: As the island has listed them. They cannot be derived from the settings, which an older island may share.
+        tensors: Empty in runs with the plain mean, outer SGD and no averaged buffers.
         buffers: The names of the averaged buffers among ``tensors``.
+        package: The package of a plug-in outer optimizer, for the message of a hub that lacks it.
+        defaults: The values of the run's ``RunDefaults``. Islands do not compare them.
     """
 
     run_id: str
@@ -151,8 +128,9 @@ class RunSpec:
     sizes: tuple[int, ...]
     hand_over: bool
     tensors: Layout = ()
-    features: tuple[Requirement, ...] = ()
     buffers: tuple[str, ...] = ()
+    package: str = field(default="", compare=False)
+    defaults: Mapping[str, Any] = field(default_factory=dict, compare=False)
 
     @classmethod
     def of(
@@ -161,12 +139,10 @@ class RunSpec:
         """Build an island's spec."""
         sizes = tuple(fragment.numel for fragment in fragments)
         buffers = tuple(averaged_names(fragments))
-        spec = cls(run_id, settings, sizes, hand_over, features=tuple(required_by(settings)), buffers=buffers)
-        if (
-            is_plain_mean(*spec._merging)
-            and spec._section("outer", OuterConfig).name == "sgd"
-            and not buffers
-        ):
+        spec = cls(run_id, settings, sizes, hand_over, buffers=buffers)
+        if spec.outer_name not in SHIPPED[OUTER]:
+            spec = replace(spec, package=installed(OUTER).get(spec.outer_name, ""))
+        if is_plain_mean(*spec._merging) and spec.outer_name == "sgd" and not buffers:
             return spec
         return replace(
             spec, tensors=tuple(tuple((p.spec.name, p.shape) for p in f.pieces) for f in fragments)
@@ -183,7 +159,7 @@ class RunSpec:
 
     @property
     def found(self) -> str:
-        """Rule for bootstrapping after the timeout. Islands of earlier versions omit it."""
+        """Rule for bootstrapping after the timeout."""
         return str(self.settings.get("semi_sync.found", "wait_all"))
 
     @property
@@ -191,16 +167,19 @@ class RunSpec:
         return self.settings.get(SETTING) == ELASTIC
 
     @property
-    def has_own_result(self) -> bool:
-        codec = self._section("codec", CodecConfig)
-        return codec.result != "wire" or codec.result_feedback is not None
+    def outer_name(self) -> str:
+        return self._section("outer", OuterConfig).name
+
+    def require_plugin(self, available: Collection[str], where: str) -> None:
+        """Raise MissingPlugin if the outer optimizer is a plug-in that is not among the ``available`` ones."""
+        require_outer_optimizer(self.outer_name, self.package, available, where)
 
     @property
     def weight(self) -> Weight:
         return merge_weight(self._merging[0], self._section("outer", OuterConfig))
 
     def _section(self, name: str, table: type[Section]) -> Section:
-        """Rebuild ``[semi_sync.<name>]``. Islands omit some keys at their defaults."""
+        """Rebuild ``[semi_sync.<name>]``."""
         keys = {f.name: f"semi_sync.{name}.{f.name}" for f in fields(table)}
         values = {name: self.settings[key] for name, key in keys.items() if key in self.settings}
         if "options" in keys:
@@ -228,7 +207,7 @@ class RunSpec:
         codec = self._section("codec", CodecConfig)
         return build_merger(
             codec, *self._merging, self.fragments(), self.run_id, HUB, self.islands, self.hub_clock,
-            decodes_for_rda=DECODES_FOR_RDA in self.settings, outer=self._section("outer", OuterConfig),
+            decodes_for_rda=UNFUSED_RDA in self.settings, outer=self._section("outer", OuterConfig),
         )  # fmt: skip
 
     def moments_due(self, version: int) -> tuple[str, ...]:
@@ -245,7 +224,7 @@ class RunSpec:
     def budget(self) -> Budget | None:
         return (
             Budget.of(self.settings[TOKENS], self.overlap, self.hub_clock)
-            if TOKENS in self.settings
+            if self.settings.get(TOKENS)
             else None
         )
 
@@ -289,10 +268,10 @@ class RunSpec:
         if AVERAGED_BUFFERS in self.differences(old):
             raise RequestError("refused", why)
         if {HELD_OUT_FROM, "data.held_out"}.intersection(self.differences(old)) == {HELD_OUT_FROM}:
-            placement = old.settings.get(HELD_OUT_FROM, "end")
+            placement = old.settings.get(HELD_OUT_FROM)
             raise RequestError("refused", f'{why}; set data.held_out_from = "{placement}" on this island')
         # ``carry`` judges the sizes of the fragments, which are the only difference that is no setting.
-        settings = differences(self._compared, old._compared, but=())
+        settings = differences(self.settings, old.settings, but=())
         if fixed := [key for key in settings if not key.startswith(CHANGEABLE) or key.startswith(_PARTITION)]:
             raise RequestError(
                 "refused",
@@ -329,41 +308,24 @@ class RunSpec:
         )
 
     def to_json(self) -> dict[str, Any]:
-        # A hub or worker of 0.1.0 would ignore newer settings. Without "sizes", it rejects the spec instead.
-        tensors = [[[name, list(shape)] for name, shape in fragment] for fragment in self.tensors]
-        # Likewise, earlier versions would misread the payloads of a decoupled run that averages moments.
-        key = CHOSEN_MOMENTS if self._merging[1].periods and self.hub_clock else "tensors"
-        layout: dict[str, Any] = {key: tensors} if tensors else {"sizes": list(self.sizes)}
-        layout |= {"buffers": list(self.buffers)} if self.buffers else {}
-        layout = {OWN_RESULT: layout} if self.has_own_result else layout
-        layout = {BUDGETED: layout} if self.budget else layout
-        if features := self.features:
-            # Up to 0.3.0, readers convert "sizes" to integers, and quote 200 characters of an entry that is not one.
-            names = ", ".join(feature.name for feature in features)
-            notice = f"upgrade torchtitan-diloco to {newest_version(features)} or newer for {names}"
-            layout = {"sizes": [notice], REQUIRES: {"features": to_builtins(list(features)), **layout}}
-        return {"run_id": self.run_id, "settings": dict(self.settings), **layout, "hand_over": self.hand_over}
+        return {
+            "run_id": self.run_id,
+            "settings": dict(self.settings),
+            "sizes": list(self.sizes),
+            "tensors": [[[name, list(shape)] for name, shape in fragment] for fragment in self.tensors],
+            "buffers": list(self.buffers),
+            "hand_over": self.hand_over,
+            "package": self.package,
+            "defaults": dict(self.defaults),
+        }
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "RunSpec":
-        """Parse a spec. Raises ValueError if it is incomplete or unusable for merging, and MissingFeature."""
+        """Parse a spec. Raises ValueError if it is incomplete or unusable for merging, MissingPlugin and OtherRelease."""
         try:
-            features: tuple[Requirement, ...] = ()
-            if REQUIRES in data:
-                features = convert(data[REQUIRES]["features"], tuple[Requirement, ...])
-                known, where = [*FEATURES, *installed_plugins()], "on the hub and its workers"
-                is_plugin = all(one.plugin or one.name in known for one in features)
-                require(
-                    features,
-                    known,
-                    where + (", and restart them" if is_plugin else f" (found {__version__})"),
-                )
-                data = {**data, "sizes": (), **data[REQUIRES]}
-            data = {**data, **data.get(BUDGETED, {})}
-            data |= data.get(OWN_RESULT, {})
             tensors = tuple(
                 tuple((str(name), tuple(map(int, shape))) for name, shape in fragment)
-                for fragment in data.get("tensors") or data.get(CHOSEN_MOMENTS, ())
+                for fragment in data.get("tensors", ())
             )
             sizes = [sum(prod(shape) for _, shape in fragment) for fragment in tensors] or data["sizes"]
             spec = cls(
@@ -372,14 +334,17 @@ class RunSpec:
                 tuple(int(size) for size in sizes),
                 bool(data["hand_over"]),
                 tensors,
-                features,
                 convert(data.get("buffers", ()), tuple[str, ...]),
+                str(data.get("package", ""))[:200],
+                convert(data.get("defaults", {}), dict[str, Any]),
             )
             if not 1 <= len(spec.sizes) <= MOST_FRAGMENTS or min(spec.sizes) < 1:
                 raise ValueError(f"{len(spec.sizes)} fragments, or an empty one")
             if sum(spec.sizes) > MOST_VALUES:
                 raise ValueError(f"a model of {sum(spec.sizes)} values")
             convert(spec.settings, _RequiredSettings)
+            if spec.outer_name not in SHIPPED[OUTER]:
+                spec.require_plugin(installed(OUTER), "on the hub and its workers, and restart them")
             spec._require_known_settings()
             spec._check_merging()
             spec.overlap, spec.clock(), build_codec(spec._section("codec", CodecConfig)), spec.optimizer()
@@ -388,14 +353,14 @@ class RunSpec:
         return spec
 
     def _require_known_settings(self) -> None:
-        """Raise MissingFeature for a later release's setting, without which the hub would compute something else."""
+        """Raise OtherRelease for a later release's setting, without which the hub would compute something else."""
         for name, table in _SECTIONS.items():
             prefix = f"semi_sync.{name}."
             given = {
                 key.removeprefix(prefix).partition(".")[0] for key in self.settings if key.startswith(prefix)
             }
             if unknown := given - {field.name for field in fields(table)}:
-                raise MissingFeature(
+                raise OtherRelease(
                     f"the run sets {prefix}{min(unknown)[:100]}, which torchtitan-diloco {__version__} does not know; "
                     "upgrade the hub and its workers to the islands' release"
                 )
@@ -421,23 +386,21 @@ class RunSpec:
             raise ValueError(f"semi_sync.codec.result_feedback is {codec.result_feedback!r}")
         build_moment_schedule(merge, moments, self.fragments())  # checks the rules
 
-    @property
-    def _compared(self) -> dict[str, Any]:
-        return {**self.settings, **{feature.marker: True for feature in self.features if not feature.plugin}}
-
     def disagreement(self, other: "RunSpec", but: Collection[str] = ()) -> str:
         """Explain why the other spec is incompatible, ignoring the settings in ``but``. Return "" if it is compatible."""
         if other.run_id != self.run_id:
             return f"{OTHER_RUN} {self.run_id}, not {other.run_id}"
-        values = dict.fromkeys(self.differences(other, but), (None, None))
-        values |= differing_values(self._compared, other._compared, but)
-        shown = [f"{key}: {theirs!r} here, {mine!r} in the run" for key, (mine, theirs) in values.items()]
+        values = differing_values(other.settings, self.settings, but)
+        if not values and self.differences(other, but):
+            values = {"fragments": (other.sizes, self.sizes)}
+        if not values:
+            return ""
         how = remedy(other.settings, self.settings)
-        return f"the islands of a run must agree on {'; '.join(shown)}{how}" if shown else ""
+        return f"the islands of a run must agree on {describe_differences(values, 'in the run')}{how}"
 
     def differences(self, other: "RunSpec", but: Collection[str] = ()) -> list[str]:
         """Return the keys that make the two specs incompatible."""
-        return differences(self._compared, other._compared, but) or (
+        return differences(self.settings, other.settings, but) or (
             [] if (self.sizes, self.hand_over) == (other.sizes, other.hand_over) else ["fragments"]
         )
 
@@ -468,7 +431,7 @@ class Hello:
 
     @classmethod
     def from_json(cls, member: Member, run_id: str, data: Mapping[str, Any]) -> "Hello":
-        """Parse a join request. Raises ValueError, KeyError, TypeError, ArithmeticError or MissingFeature."""
+        """Parse a join request. Raises ValueError, KeyError, TypeError, ArithmeticError, MissingPlugin or OtherRelease."""
         join = Join.from_json(data)
         spec = RunSpec.from_json(join.spec | {"run_id": run_id})
         state = described(join.state, len(spec.sizes))

@@ -10,8 +10,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
+from torchtitan_diloco.outer import first_sequence
 from torchtitan_diloco.outer.features import Requirement
-from torchtitan_diloco.outer.identity import with_identities
+from torchtitan_diloco.outer.identity import CHAT_ENCODING, IDENTITY, changed, identity_in
 from torchtitan_diloco.outer.registry import Shape
 
 SYNC_EVERY = "semi_sync.sync_every"
@@ -126,15 +127,26 @@ def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collect
 
 
 def differing_values(
-    mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str], absent: Any = None
+    mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str]
 ) -> dict[str, tuple[Any, Any]]:
-    """Return both values of each setting that differs between two islands, apart from the exempt ones, sorted by name.
+    """Return both values of each setting that keeps two islands apart, except those in ``but``, sorted by name.
 
-    Both need a token budget, or neither. Its value may differ, since the run adopts the higher one.
+    Both need a token budget, or neither. Its value may differ, since the run adopts the higher one. The entries of the
+    models' identities count as settings, and the first sequences are listed if they are the same.
     """
-    mine, theirs = with_identities(mine, theirs)
-    exempt = {*but, TOKENS} if TOKENS in mine and TOKENS in theirs else {*but} - {TOKENS}
-    # Before 0.6.0, islands under TorchTitan's entry point listed these, and hubs have stored them.
-    exempt |= {key for key in (*mine, *theirs) if key.startswith("semi_sync.guard.")}
-    keys = sorted(k for k in (mine.keys() | theirs.keys()) - exempt if mine.get(k) != theirs.get(k))
-    return {key: (mine.get(key, absent), theirs.get(key, absent)) for key in keys}
+    keys = {key for key in mine.keys() | theirs.keys() if mine.get(key) != theirs.get(key)}
+    keys -= {IDENTITY, first_sequence.SETTING}
+    keys -= {*but} - {TOKENS}
+    if mine.get(TOKENS) and theirs.get(TOKENS):
+        keys.discard(TOKENS)
+    if CHAT_ENCODING not in mine.keys() & theirs.keys():
+        keys.discard(CHAT_ENCODING)
+    if first_sequence.is_same_data(mine.get(first_sequence.SETTING), theirs.get(first_sequence.SETTING)):
+        keys.add(first_sequence.SETTING)
+    values = {key: (mine.get(key), theirs.get(key)) for key in keys}
+    my_model = identity_in(mine)
+    their_model = identity_in(theirs)
+    for name in changed(my_model, their_model):
+        if name not in but:
+            values[name] = my_model[name], their_model[name]
+    return dict(sorted(values.items()))

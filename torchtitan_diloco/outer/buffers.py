@@ -19,7 +19,7 @@ AVERAGE: Final = "average"
 OUTER_STEP: Final = "outer_step"
 Rule = Literal["average", "outer_step"]
 
-AVERAGED_BUFFERS = f'the averaged buffers (None = {SETTING} "{OUTER_STEP}", as before 0.9.0)'
+AVERAGED_BUFFERS = "model.averaged_buffers"
 """The setting that islands compare. It is absent if no buffer is averaged."""
 
 FOLLOW = f'; the run has begun without averaging its buffers, so set {SETTING} = "{OUTER_STEP}"'
@@ -32,10 +32,10 @@ Edges = tuple[int, ...]
 """The start and the stop of each averaged buffer in a fragment's flat tensor, in order."""
 
 
-def as_settings(names: Collection[str]) -> dict[str, str]:
+def as_settings(names: Collection[str]) -> dict[str, Any]:
     """Return the setting by which islands compare the names of their averaged buffers."""
     digest = hashlib.sha256(json.dumps(sorted(names)).encode()).hexdigest()[:8]
-    return {AVERAGED_BUFFERS: f"{len(names)} with the digest {digest}"} if names else {}
+    return {AVERAGED_BUFFERS: {"count": len(names), "digest": digest}} if names else {}
 
 
 def remedy(island: Mapping[str, Any], run: Mapping[str, Any]) -> str:

@@ -9,9 +9,12 @@ as an entry point: group ``torchtitan_diloco.`` + the setting, name = the regist
 
 import sys
 import traceback
+from collections.abc import Collection
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 from typing import Generic, Literal, TypeVar
+
+from torchtitan_diloco.errors import UserError
 
 METHOD, TRANSPORT, WIRE = "semi_sync.method", "transport.kind", "semi_sync.codec.wire"
 OUTER, MERGE = "semi_sync.outer.name", "semi_sync.merge.method"
@@ -58,6 +61,10 @@ Entry = TypeVar("Entry")
 
 class PluginError(ValueError):
     """A plug-in cannot be imported, or its options or state differ from those of the run."""
+
+
+class MissingPlugin(UserError):
+    """The hub or a worker lacks the run's outer optimizer."""
 
 
 class Registry(Generic[Entry]):
@@ -118,6 +125,16 @@ def installed(setting: str) -> dict[str, str]:
     """Map the plug-in names that this process can use to their packages, or to "" if they have no entry point."""
     entries = _scanned(setting, *sys.path)
     return dict.fromkeys(_added[setting], "") | {e.name: e.dist.name if e.dist else "" for e in entries}
+
+
+def require_outer_optimizer(name: str, package: str, available: Collection[str], where: str) -> None:
+    """Raise MissingPlugin unless an outer optimizer is built in, or is among the ``available`` plug-ins."""
+    if name in SHIPPED[OUTER] or name in available:
+        return
+    missing = f"the package {package}" if package else "a package with an entry point for it"
+    raise MissingPlugin(
+        f'the run uses the outer optimizer "{name}", which is a plug-in; install {missing} {where}'
+    )
 
 
 @cache

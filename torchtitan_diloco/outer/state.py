@@ -58,12 +58,6 @@ from torchtitan_diloco.outer.registry import PluginError
 from torchtitan_diloco.outer.rollback import Rollback, combined_lineage, generation_of, rollbacks_of
 from torchtitan_diloco.outer.slots import SlotClock
 
-ARITHMETIC = 1
-"""Version of the codec, merge and optimizer arithmetic. It must match, because each island computes results locally.
-
-Increment it with every change that produces different bits from the same input.
-"""
-
 
 @dataclass(frozen=True, slots=True)
 class FragmentState:

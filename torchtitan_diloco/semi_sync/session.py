@@ -23,20 +23,19 @@ from torchtitan_diloco.exchange.transport import (
     Transport,
     Waiting,
 )
-from torchtitan_diloco.net.hub_messages import DECODES_FOR_RDA
 from torchtitan_diloco.observe.events import NOT_JOINED
 from torchtitan_diloco.observe.reading import NEVER_MERGED
 from torchtitan_diloco.observe.requests import ask_again
 from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.tape import has_fused_rda
 from torchtitan_diloco.outer.budget import budgets_of
-from torchtitan_diloco.outer.features import markers
+from torchtitan_diloco.outer.compared import FINGERPRINT, UNFUSED_RDA
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.lineage import Fork, fork_between
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import ARITHMETIC, OuterState, agreed_in
+from torchtitan_diloco.outer.state import OuterState, agreed_in
 from torchtitan_diloco.runtime import futures, time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
@@ -167,10 +166,8 @@ class Session:
             num_islands=setup.config.num_islands,
             settings={
                 **setup.settings,
-                **markers(setup.settings),
-                **({DECODES_FOR_RDA: True} if tape and not has_fused_rda(tape) else {}),
-                "the model's parameters": fingerprint(self._fragments),
-                "the arithmetic of slots, which torchtitan-diloco's version decides": ARITHMETIC,
+                **({UNFUSED_RDA: True} if tape and not has_fused_rda(tape) else {}),
+                FINGERPRINT: fingerprint(self._fragments),
             },
             step=clock.progress(step),
             finished=finished,

@@ -94,8 +94,7 @@ def record_placement(config: Any) -> None:
 def _place(config: Any, placement: Placement) -> None:
     config.dataloader.held_out_from = placement
     config.recorded_settings["data"]["held_out_from"] = placement
-    config.agreement.pop(HELD_OUT_FROM, None)
-    if placement != "end":
+    if HELD_OUT_FROM in config.agreement:
         config.agreement[HELD_OUT_FROM] = placement
     if isinstance(getattr(config.validator, "dataloader", None), HeldOutLoader.Config):
         config.validator.dataloader.data.placement = placement

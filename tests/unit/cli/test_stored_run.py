@@ -165,7 +165,7 @@ def test_the_hub_knows_that_a_purged_site_has_other_tokens(command):
     shutil.rmtree("outputs")
     shutil.rmtree("corpus")
     Path("other").rename("corpus")
-    assert "must agree on data manifest" in command(SUBMIT, code=2)
+    assert "must agree on data.manifest" in command(SUBMIT, code=2)
 
 
 @pytest.mark.parametrize(

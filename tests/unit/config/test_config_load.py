@@ -9,7 +9,6 @@ import pytest
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
 from torchtitan_diloco.config.schema.fields import get, items, keys, kinds, sections
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.validation.consistency import agreed_settings
 from torchtitan_diloco.config.validation.errors import ConfigError
 from torchtitan_diloco.config.validation.rules import RANGES, broken_ranges, broken_relations
 from torchtitan_diloco.errors import UserError
@@ -166,26 +165,6 @@ def test_the_contracted_sections_are_there() -> None:
         "hub.relay_expiry_s": 7200.0,
     }
     assert {k: get(RunConfig(), k) for k in ours} == ours
-
-
-def test_a_new_key_that_islands_compare_is_omitted_at_its_default() -> None:
-    """If this fails, annotate the key with ``OMITTED``. Otherwise stored runs and older islands no longer match."""
-    by_section = {
-        "data": "seed shards",
-        "debug": "seed",
-        "model": "flavor n_layers name vocab_size",
-        "semi_sync": "found fragment_by fragments max_failed_slots method mix_alpha module_fqns_per_fragment num_islands "
-        "overlap sync_every",
-        "semi_sync.codec": "block density error_feedback rounding wire",
-        "semi_sync.merge": "method weight",
-        "semi_sync.outer": "lr min_lr_factor momentum name nesterov schedule",
-        "training": "dtype seq_len steps",
-        "transport": "kind streams",
-    }
-    of_first_release = {
-        f"{section}.{name}" for section, names in by_section.items() for name in names.split()
-    }
-    assert set(agreed_settings(RunConfig())) == of_first_release, "see 'Add a setting' in CONTRIBUTING.md"
 
 
 def test_dataclass_fields_all_have_kinds() -> None:

@@ -76,11 +76,11 @@ def test_an_island_without_a_checkpoint_follows_the_run(tmp_path, stored, expect
 
 
 def test_a_hub_refuses_other_held_out_samples_even_as_an_amendment(tmp_path):
-    stored = {"data.held_out": 0.1}
+    stored = {"data.held_out": 0.1, HELD_OUT_FROM: "end"}
     hub = a_hub(store=FileStore(tmp_path))
     commit(hub, a_run(hub, **stored), 0)
     hub.store.close()
     hub = a_hub(store=FileStore(tmp_path))
     with pytest.raises(RequestError, match=r'set data\.held_out_from = "end"'):
-        Talker(hub, 0, "b").join(amend=True, **stored, **{HELD_OUT_FROM: "blocks"})
+        Talker(hub, 0, "b").join(amend=True, **stored | {HELD_OUT_FROM: "blocks"})
     hub.store.close()

@@ -1,7 +1,6 @@
 """A hub or a worker that lacks the run's outer optimizer names the package to install."""
 
 import json
-import re
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -13,13 +12,12 @@ import torch
 from harness import hub_islands
 from harness.hub_islands import RUN, fragments_of, settings_of
 from harness.threaded_run import serving
-from tests.helpers.features import island_at, state_files
+from tests.helpers.lone_island import island_at, state_files
 from tests.helpers.plugins import FILES, scratch_packages
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.store import FileStore, Snapshot
 from torchtitan_diloco.hub.workers.pool import WorkerPool
-from torchtitan_diloco.net import hub_messages
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer import registry
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
@@ -38,12 +36,17 @@ def spec(tmp_path: Path):
             yield RunSpec.of(RUN, settings_of(1, CodecConfig(), 8) | MUON, fragments_of((10,)), False)
 
 
+def require_without_plugins(spec: RunSpec, available: object, where: str) -> None:
+    """Stand in for a hub's check. Its islands are in the same process, and have the plug-in."""
+    registry.require_outer_optimizer(spec.outer_name, spec.package, (), where)
+
+
 def test_a_hub_without_it_refuses_islands_and_keeps_its_state(tmp_path: Path) -> None:
-    without = mock.patch.object(hub_messages, "installed_plugins", list)
+    without = mock.patch.object(RunSpec, "require_plugin", require_without_plugins)
     with serving(tmp_path / "hub") as hub:
-        with without, island_at(hub.url, False) as island, pytest.raises(UserError, match=f"{INSTALL}hub"):
+        with without, island_at(hub.url) as island, pytest.raises(UserError, match=f"{INSTALL}hub"):
             island.join()
-        with island_at(hub.url, False, incarnation="b") as island:
+        with island_at(hub.url, incarnation="b") as island:
             island.join()
     stored = state_files(tmp_path / "hub")
     with without, pytest.raises(UserError, match=f"needs a plug-in: {INSTALL}hub"), serving(tmp_path / "hub"):
@@ -81,12 +84,11 @@ def test_a_hub_with_another_version_of_it_does_not_call_its_state_damaged(
 
 def test_a_worker_without_it_is_named(spec: RunSpec) -> None:
     with pytest.raises(UserError, match=f"{INSTALL}worker there"):
-        WorkerPool([mock.Mock(features=[], url="there")]).merger(spec)
+        WorkerPool([mock.Mock(plugins=[], url="there")]).merger(spec)
 
 
-def test_the_spec_carries_the_options_and_tells_older_hubs_to_upgrade(spec: RunSpec) -> None:
+def test_the_spec_carries_the_options(spec: RunSpec) -> None:
     data = json.loads(json.dumps(spec.to_json()))
     assert RunSpec.from_json(data).optimizer().options == {"ns_steps": 2}
-    assert re.fullmatch(r"upgrade torchtitan-diloco to 0\.4\.0 or newer for .*=muon", data["sizes"][0])
     data["settings"]["semi_sync.outer.options.ns_steps"] = 3
     assert spec.disagreement(RunSpec.from_json(data)).endswith("options.ns_steps: 3 here, 2 in the run")

@@ -14,7 +14,6 @@ from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.codec import registered
 from torchtitan_diloco.outer.delta import PseudoGradient
-from torchtitan_diloco.outer.features import FEATURES, MissingFeature
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint, whole_model
 from torchtitan_diloco.outer.kernels.flat_view import Flat
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
@@ -155,16 +154,6 @@ def spec_of(fragments):
 
 def test_a_hub_finds_the_buffers_in_the_spec():
     assert RunSpec.from_json(spec_of(AVERAGED).to_json()).fragments() == AVERAGED
-
-
-def test_an_older_hub_refuses_only_a_run_with_averaged_buffers(monkeypatch):
-    averaged = spec_of(AVERAGED).to_json()
-    stepped = spec_of(STEPPED).to_json()
-    monkeypatch.delitem(FEATURES, buffers.SETTING)
-    assert stepped.keys() == {"run_id", "settings", "sizes", "hand_over"}
-    assert RunSpec.from_json(stepped).sizes == (len(IS_BUFFER),)
-    with pytest.raises(MissingFeature, match=r"island\.buffers; upgrade torchtitan-diloco to 0\.9\.0"):
-        RunSpec.from_json(averaged)
 
 
 def test_not_even_an_amendment_changes_the_rule_of_a_run():

@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from harness.events import events
-from harness.hub_islands import RUN, fragments_of
 from harness.sites import virtual_network
 from tests.helpers.amended_run import STEPS, AmendedRun
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
@@ -17,15 +16,11 @@ from tests.unit.semi_sync.test_outage import MEAN, founded, hub, values  # noqa:
 from tests.unit.semi_sync.test_withholding import Scripted
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.net import hub_messages
-from torchtitan_diloco.net.hub_messages import RunSpec
-from torchtitan_diloco.outer.features import markers
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs" / "quickstart.toml"
 SETTING = "semi_sync.apply"
@@ -90,19 +85,6 @@ def stored_snapshots(site):
 def test_a_method_that_would_ignore_the_setting_refuses_it(method, remedy):
     with pytest.raises(UserError, match=f"{SETTING}.*{remedy}"):
         load_config(QUICKSTART, [f"--{SETTING}", "rebase", "--semi_sync.method", method])
-
-
-def test_only_a_run_with_the_setting_needs_the_feature_and_an_older_hub_names_it(monkeypatch):
-    assert SETTING not in agreement(load_config(QUICKSTART).config)
-    settings = agreement(load_config(QUICKSTART, [f"--{SETTING}", "rebase"]).config)
-    assert markers(settings) == {
-        f"the feature {SETTING}, for which every island needs torchtitan-diloco 0.5.0 or newer": True
-    }
-    data = RunSpec.of(RUN, settings, fragments_of((10,)), False).to_json()
-    assert RunSpec.from_json(data).settings[SETTING] == "rebase"
-    monkeypatch.setattr(hub_messages, "FEATURES", {})
-    with pytest.raises(UserError, match=f"the feature {SETTING}; upgrade torchtitan-diloco to 0.5.0"):
-        RunSpec.from_json(data)
 
 
 # ---- without faults ------------------------------------------------------------------------------------------------------

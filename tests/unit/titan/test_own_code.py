@@ -26,7 +26,7 @@ from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.amendments import differences
-from torchtitan_diloco.outer.first_sequence import setting_name
+from torchtitan_diloco.outer.first_sequence import SETTING as FIRST_SEQUENCE
 from torchtitan_diloco.titan.own_loader import FoldedData
 
 sys.path.append(str(PROJECT))
@@ -439,8 +439,9 @@ def test_a_position_that_does_not_fit_gets_the_remedy_for_the_data(use):
     [((1, "ab", 0), True), ((0, "ab", 0), False), ((1, "cd", 0), False), ((1, "ab", 2), False)],
 )
 def test_only_the_same_first_sequence_at_another_island_is_a_difference(other, is_refused):
-    mine = {setting_name(0, "ab", 0): None}
-    assert bool(differences(mine, {setting_name(*other): None}, ())) == is_refused
+    mine = {FIRST_SEQUENCE: {"island": 0, "digest": "ab", "loader_ranks": 0}}
+    theirs = {FIRST_SEQUENCE: dict(zip(("island", "digest", "loader_ranks"), other, strict=True))}
+    assert bool(differences(mine, theirs, ())) == is_refused
     assert not differences(mine, {}, ())
 
 

@@ -10,7 +10,6 @@ from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.config.schema.markers import (
     OF_THE_RUN,
     OF_THE_TABLE,
-    OMITTED,
     ONE_LIGHTHOUSE,
     ONE_MODEL,
     PER_ISLAND,
@@ -92,7 +91,7 @@ class DataConfig:
     shards: Annotated[int, AT_LEAST_1, Agreed("islands share out the shards of the run")] = 64
     """Number of shards per source, divided among the islands; at least the number of islands."""
     assignment: Annotated[
-        Literal["shards", "elastic"], Agreed("islands share out the samples by one rule"), OMITTED
+        Literal["shards", "elastic"], Agreed("islands share out the samples by one rule")
     ] = "shards"
     """With "shards", islands read equal numbers of shards. With "elastic", they lease samples as fast as they train, and
     sites can be added and retired while the run trains (docs/guides/data.md#elastic-data)."""
@@ -102,12 +101,12 @@ class DataConfig:
     If the key is absent and the [[islands]] tables name different source paths, it is false.
     """
     loader_ranks: Annotated[
-        int, AT_LEAST_0, Agreed("islands divide the loader's data into the same parts"), OMITTED
+        int, AT_LEAST_0, Agreed("islands divide the loader's data into the same parts")
     ] = 0
     """Splits the data of your own loader among the islands. The loader is built as if every island had this many
     data-parallel ranks, and all islands formed one job. Set it to the ranks of the largest island; 0 = the loader is not
     told the island (docs/guides/own-code.md#split-your-loaders-data)."""
-    held_out: Annotated[float, BELOW_1, Agreed("no island may train on the held-out data"), OMITTED] = 0.0
+    held_out: Annotated[float, BELOW_1, Agreed("no island may train on the held-out data")] = 0.0
     """Share of each source that is never trained on. [validation] and `eval` measure the loss on it."""
     held_out_from: Annotated[Literal["auto", "blocks", "end"], RunWide(OF_THE_RUN)] = "auto"
     """Where that share is: in evenly spaced "blocks", or at the source's "end". "auto" = as in the run's checkpoints or the
@@ -231,9 +230,7 @@ class TransportConfig:
     A plug-in's own keys go in [transport.options]."""
     exchange_timeout_s: Annotated[float, SECONDS] = 90.0
     """Seconds without incoming data before an exchange fails; with method "sync", it must be below the [comm] timeouts."""
-    all_reduce: Annotated[Literal["gloo", "nccl"], Agreed("the islands form one process group"), OMITTED] = (
-        "gloo"
-    )
+    all_reduce: Annotated[Literal["gloo", "nccl"], Agreed("the islands form one process group")] = "gloo"
     """How method "sync" averages gradients: through host memory and TCP, or with NCCL for islands on one fabric."""
     max_rate: Annotated[float, AT_LEAST_0] = 0.0
     """Rate limit for outgoing payloads in Mbit/s; 0 = none. A limit 5 % below the link rate keeps packet loss low."""
@@ -380,18 +377,18 @@ class SemiSyncConfig:
     """Merge rule."""
     codec: CodecConfig = field(default_factory=CodecConfig)
     """Wire format."""
-    optimizer_state: Annotated[OptimizerStateConfig, OMITTED] = field(default_factory=OptimizerStateConfig)
+    optimizer_state: OptimizerStateConfig = field(default_factory=OptimizerStateConfig)
     """Averaging of the inner optimizer's moments."""
     guard: Annotated[GuardConfig, PER_ISLAND] = field(default_factory=GuardConfig)
     """Guard against abnormal deltas."""
-    decoupled: Annotated[DecoupledConfig, OMITTED] = field(default_factory=DecoupledConfig)
+    decoupled: DecoupledConfig = field(default_factory=DecoupledConfig)
     """Options of method "decoupled"."""
-    gossip: Annotated[GossipConfig, OMITTED] = field(default_factory=GossipConfig)
+    gossip: GossipConfig = field(default_factory=GossipConfig)
     """Settings of method "gossip"."""
-    apply: Annotated[Literal["overwrite", "rebase"], OMITTED] = "overwrite"
+    apply: Literal["overwrite", "rebase"] = "overwrite"
     """What a result of "diloco" or "local_sgd" does with the steps trained during the `overlap`: "overwrite" discards them,
     as in the Streaming DiLoCo paper; "rebase" keeps them on top of the new anchor, for the fragment's next delta."""
-    keep_pace: Annotated[bool, OMITTED] = False
+    keep_pace: bool = False
     """With "diloco" or "local_sgd", slower islands take only the steps that fit between the syncs of the fastest, and
     skip the rest. Implies `apply = "rebase"`. Runs then depend on timing, and are not repeatable. "decoupled" always
     keeps pace (docs/guides/methods.md#unequal-islands)."""

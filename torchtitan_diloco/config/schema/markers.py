@@ -33,14 +33,6 @@ class PerIsland:
 
 
 @dataclass(frozen=True, slots=True)
-class Omitted:
-    """Islands leave the key out of their comparison while it has its default.
-
-    Every new key that islands compare needs this, or runs and hubs from before that key would no longer match.
-    """
-
-
-@dataclass(frozen=True, slots=True)
 class OfRule:
     """Only the merge rule of this name reads the key, from the ``MergeContext`` field of the same name."""
 
@@ -48,7 +40,6 @@ class OfRule:
 
 
 PER_ISLAND = PerIsland()
-OMITTED = Omitted()
 
 ONE_MODEL = "islands exchange the parameters of one model"
 OF_THE_RUN = "it applies to the whole run"

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
 
-from torchtitan_diloco.config.schema.markers import OMITTED, OfRule
+from torchtitan_diloco.config.schema.markers import OfRule
 from torchtitan_diloco.config.schema.ranges import (
     AT_LEAST_0,
     AT_LEAST_1,
@@ -32,20 +32,20 @@ class OuterConfig:
     """Outer momentum; with "adamw", beta1."""
     nesterov: bool = True
     """Use Nesterov momentum ("sgd" only)."""
-    adaptive: Annotated[bool, OMITTED] = False
+    adaptive: bool = False
     """Fit the step to each slot's contributors. `lr` and `momentum` are then a lone island's, by default 0.8 and 0.3
     without an edition."""
-    fade_ratio: Annotated[float, POSITIVE_SHARE, OMITTED] = FADE
+    fade_ratio: Annotated[float, POSITIVE_SHARE] = FADE
     """With `adaptive`, the last share of the run, over which the momentum falls to zero. Edition 2 has 0.5."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """How the outer learning rate falls over the run, from `lr` at its first slot to min_lr_factor times `lr` at its last."""
     min_lr_factor: Annotated[float, POSITIVE_SHARE] = 0.1
     """Share of `lr` that the schedule ends with."""
-    beta2: Annotated[float, BELOW_1, OMITTED] = 0.95
+    beta2: Annotated[float, BELOW_1] = 0.95
     """Decay of the second moment ("adamw" only)."""
-    eps: Annotated[float, POSITIVE, OMITTED] = 1e-8
+    eps: Annotated[float, POSITIVE] = 1e-8
     """Added to the denominator ("adamw" only)."""
-    weight_decay: Annotated[float, AT_LEAST_0, OMITTED] = 0.0
+    weight_decay: Annotated[float, AT_LEAST_0] = 0.0
     """Decoupled weight decay of the global parameters ("adamw" only)."""
     options: dict[str, Any] = field(default_factory=dict, metadata={"free": True})
     """The keys that a plug-in declares."""
@@ -71,17 +71,17 @@ class MergeConfig:
     """The merge rule."""
     weight: Literal["tokens", "steps", "equal"] = "tokens"
     """Weight of an island's delta: "tokens" is tokens^2 / steps (quantity times effective batch), "equal" one for all."""
-    rules: Annotated[list[MergeGroup], OMITTED] = field(default_factory=list)
+    rules: list[MergeGroup] = field(default_factory=list)
     """Exceptions to `method` for groups of parameters; the first match wins."""
-    ties_density: Annotated[float, POSITIVE_SHARE, OMITTED, OfRule("ties")] = 0.1
+    ties_density: Annotated[float, POSITIVE_SHARE, OfRule("ties")] = 0.1
     """Share of each delta's entries that "ties" keeps."""
-    dare_drop: Annotated[float, BELOW_1, OMITTED, OfRule("dare")] = 0.1
+    dare_drop: Annotated[float, BELOW_1, OfRule("dare")] = 0.1
     """Share of each delta's entries that "dare" drops."""
-    iso_c_block: Annotated[int, AT_LEAST_1, OMITTED, OfRule("iso_c_fast")] = 2560
+    iso_c_block: Annotated[int, AT_LEAST_1, OfRule("iso_c_fast")] = 2560
     """Most rows or columns of a matrix's shorter side in one block of "iso_c_fast". Fewer save time and raise the loss."""
-    device: Annotated[Literal["cpu", "auto"], OMITTED] = "cpu"
+    device: Literal["cpu", "auto"] = "cpu"
     """Where rules other than the mean run; "auto" = on the GPU of the merging island, hub or worker, if it has one."""
-    consensus: Annotated[bool, OMITTED] = False
+    consensus: bool = False
     """Write a `consensus` event for each committed slot: distance and cosine between the islands' deltas."""
 
 
@@ -121,7 +121,7 @@ class CodecConfig:
     """Registered codec: "fp32", "bf16", "int8", "int4", "fp4_e3m0", "topk" or "topk_2bit"."""
     error_feedback: bool = False
     """Add what the codec lost in one slot to the delta of the next."""
-    error_decay: Annotated[float, POSITIVE_SHARE, OMITTED] = 1.0
+    error_decay: Annotated[float, POSITIVE_SHARE] = 1.0
     """Factor on an island's error-feedback residual in each round; SparseLoCo uses 0.95."""
     rounding: Literal["nearest", "stochastic"] = "nearest"
     """Stochastic rounding is unbiased; its noise is a function of run, slot, fragment and island."""
@@ -129,9 +129,9 @@ class CodecConfig:
     """Values that share a scale (int8, int4, fp4_e3m0); absent = the codec's own."""
     density: Annotated[float | None, POSITIVE_SHARE] = None
     """Share of the values that topk and topk_2bit send; absent = 1/64."""
-    result: Annotated[Literal["wire", "exact", "fp32", "bf16", "int8", "int4", "fp4_e3m0"], OMITTED] = "wire"
+    result: Literal["wire", "exact", "fp32", "bf16", "int8", "int4", "fp4_e3m0"] = "wire"
     """Encoding of the merged delta: the same as `wire`, another codec, or "exact", which sends every island's payload."""
-    result_feedback: Annotated[bool | None, OMITTED] = None
+    result_feedback: bool | None = None
     """Error feedback for the merged delta, on the hub or island that encodes it; absent = as `error_feedback`."""
 
     @property

@@ -9,7 +9,6 @@ from typing import Annotated, Literal, NewType
 
 from torchtitan_diloco.config.schema.markers import (
     OF_THE_RUN,
-    OMITTED,
     ONE_MODEL,
     SAME_SHARDS,
     SAME_UPDATE,
@@ -87,29 +86,29 @@ class ModelConfig:
     hf_fields: Annotated[str, RunWide(ONE_MODEL)] = ""
     """The content of that config.json for such another model, whose `name` is "transformers". `hf_config` sets it, and
     `init --sites` writes it, so that a machine without the model's folder can read the file."""
-    dim: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0
+    dim: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Hidden size; 0 = the flavor's."""
-    n_heads: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0
+    n_heads: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Query heads; 0 = the flavor's."""
-    n_kv_heads: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0
+    n_kv_heads: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Key/value heads; 0 = the flavor's, or n_heads if it has no grouped-query attention."""
-    head_dim: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0
+    head_dim: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Size of a head; 0 = dim / n_heads for llama3, the flavor's for qwen3."""
-    ffn_dim: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0
+    ffn_dim: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Inner size of the feed-forward network; 0 = the flavor's."""
-    rope_theta: Annotated[float, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0.0
+    rope_theta: Annotated[float, AT_LEAST_0, Agreed(ONE_MODEL)] = 0.0
     """RoPE base; 0 = the flavor's."""
-    rope_scaling: Annotated[float, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0.0
+    rope_scaling: Annotated[float, AT_LEAST_0, Agreed(ONE_MODEL)] = 0.0
     """Factor of Llama 3.1's RoPE scaling; 1 = no scaling, 0 = the flavor's."""
-    norm_eps: Annotated[float, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0.0
+    norm_eps: Annotated[float, AT_LEAST_0, Agreed(ONE_MODEL)] = 0.0
     """Epsilon of RMSNorm; 0 = the flavor's."""
-    max_seq_len: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL), OMITTED] = 0
+    max_seq_len: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Context length, the upper limit of training.seq_len; 0 = the flavor's."""
-    tie_embeddings: Annotated[bool | None, Agreed(ONE_MODEL), OMITTED] = None
+    tie_embeddings: Annotated[bool | None, Agreed(ONE_MODEL)] = None
     """Share the embedding with the output layer; absent = as the flavor."""
-    expert_bias: Annotated[bool, Agreed(ONE_MODEL), OMITTED] = True
+    expert_bias: Annotated[bool, Agreed(ONE_MODEL)] = True
     """Keep the routing bias that balances the load of experts. Hugging Face's Qwen3 and gpt-oss have no such bias."""
-    freeze: Annotated[list[str], Agreed(ONE_MODEL), OMITTED] = field(default_factory=list)
+    freeze: Annotated[list[str], Agreed(ONE_MODEL)] = field(default_factory=list)
     """Modules that are neither trained nor exchanged, such as "tok_embeddings" or "layers.0". Not in TorchTitan 0.2.2."""
     converters: list[
         Literal[
@@ -170,7 +169,7 @@ class TrainingConfig:
     """Gradient clipping norm."""
     steps: Annotated[int, AT_LEAST_1, Agreed("all islands end at the same last slot")] = 10000
     """Inner steps of the run. If `tokens` is set, this is only the length of the learning-rate schedule."""
-    tokens: Annotated[Count | None, TOKEN_COUNT, Agreed("the islands spend one token budget"), OMITTED] = None
+    tokens: Annotated[Count | None, TOKEN_COUNT, Agreed("the islands spend one token budget")] = None
     """End the run when this many tokens are merged, such as 2.5e12 or "2.5T"; the learning-rate schedules then follow the
     merged tokens. Absent = use `steps`."""
     cooldown_tokens: Annotated[Count | None, TOKEN_COUNT, RunWide(OF_THE_RUN)] = None
@@ -246,7 +245,7 @@ class OptimizerConfig:
     """Weight decay."""
     implementation: Literal["for-loop", "foreach", "fused", "fused_opt_states_bf16"] = "fused"
     """Kernel choice; "fused_opt_states_bf16" is new in TorchTitan 0.3 and keeps both moments in bfloat16."""
-    param_groups: Annotated[list[ParamGroup], OMITTED] = field(default_factory=list)
+    param_groups: list[ParamGroup] = field(default_factory=list)
     """Exceptions for groups of parameters; the first match wins."""
 
 

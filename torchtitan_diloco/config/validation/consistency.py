@@ -8,19 +8,14 @@ from typing import Any
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import declared, get, is_array_of_tables, keys, options
-from torchtitan_diloco.config.schema.markers import SAME_UPDATE, Agreed, Lockstep, Omitted, PerIsland, RunWide
+from torchtitan_diloco.config.schema.markers import SAME_UPDATE, Agreed, Lockstep, PerIsland, RunWide
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.outer.compared import MANIFEST
 
 AGREED = {key: marker.why for key, marker in declared(Agreed).items()}
 """Key or section -> why islands must agree on it; compared when an island joins."""
 
-MANIFEST = "data manifest"
-"""The compared setting that lists the digests of the sources."""
-
 _EXEMPT = tuple(f"{section}." for section in declared(PerIsland))
-
-OMITTED_AT_DEFAULT = tuple(path if path in keys() else f"{path}." for path in declared(Omitted))
-"""Prefixes of agreed keys that release 0.1 lacks. Omitting their defaults lets its jobs and hub states match."""
 
 LOCKSTEP = {key: marker.why for key, marker in declared(Lockstep).items()}
 """Key or section -> why islands that train in lock step (``semi_sync.method = "sync"``) must agree on it as well."""
@@ -53,18 +48,8 @@ def _reason(table: dict[str, str], key: str) -> str | None:
 
 
 def comparable(values: dict[str, Any]) -> dict[str, Any]:
-    """Convert settings to the JSON values that islands compare, applying ``OMITTED_AT_DEFAULT``."""
-    defaults = RunConfig()
-    return {
-        key: json.loads(json.dumps(value, default=_table))
-        for key, value in values.items()
-        if not (key.startswith(OMITTED_AT_DEFAULT) and value == get(defaults, key))
-    }
-
-
-def _table(entry: Any) -> dict[str, Any]:
-    """Convert an entry of an array of tables. Earlier versions have no ``lr_factor``, so its default is omitted."""
-    return {name: value for name, value in asdict(entry).items() if (name, value) != ("lr_factor", 1)}
+    """Convert settings to the JSON values that islands compare."""
+    return {key: json.loads(json.dumps(value, default=asdict)) for key, value in values.items()}
 
 
 def agreement(config: RunConfig) -> dict[str, Any]:

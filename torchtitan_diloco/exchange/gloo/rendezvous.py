@@ -43,6 +43,7 @@ from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.amendments import amended, differences, differing_values
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.compared import describe_differences
 from torchtitan_diloco.outer.identity import HELD_OUT_FROM
 from torchtitan_diloco.outer.lineage import loses_to, several_ends
 from torchtitan_diloco.outer.quorum import Member
@@ -645,9 +646,7 @@ class Rendezvous:
         """Raise UserError if the peer's settings differ. Amended ones may, because the run's values override them."""
         theirs, changed = self._settings_of(peer)
         if values := differing_values(self._hello.settings, theirs, {*changed, *amended(state.amendments)}):
-            shown = "; ".join(
-                f"{key}: {here!r} here, {there!r} there" for key, (here, there) in values.items()
-            )
+            shown = describe_differences(values)
             if peer.slot or holders([peer]):
                 shown += buffers.remedy(self._hello.settings, theirs)
             raise UserError(f"island {self._hello.island} and island {peer.island} must agree on {shown}")

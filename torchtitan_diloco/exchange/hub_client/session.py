@@ -19,7 +19,7 @@ from torchtitan_diloco.exchange.transport import (
 )
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_messages import UNVERSIONED_REFUSAL, RunSpec
+from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.hub_protocol import (
     MODEL_RECORD,
     Admit,
@@ -35,10 +35,8 @@ from torchtitan_diloco.net.hub_protocol import (
     Wait,
 )
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.observe.summary.model import UNVERSIONED
 from torchtitan_diloco.outer.amendments import NEWER
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
-from torchtitan_diloco.outer.features import MARKER, upgrade_message
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterState
@@ -101,10 +99,8 @@ class Session:
         self._hello = hello
         self._step = hello.step
         self.published = state.copy()
-        # Connection settings may differ between islands, and the spec has its own list of features.
-        settings = {
-            k: value for k, value in hello.settings.items() if not k.startswith(("transport.", MARKER))
-        }
+        # Connection settings may differ between islands.
+        settings = {k: value for k, value in hello.settings.items() if not k.startswith("transport.")}
         self._spec = RunSpec.of(hello.run_id, settings, state.fragments, state.hand_over)
         self._record = torch.from_numpy(np.frombuffer(hello.pack_record(), np.uint8).copy())
         deadline = self._connection.deadline()
@@ -203,7 +199,7 @@ class Session:
                 record_bytes=len(self._record),
                 amendable=tuple(NEWER),
             )
-            reply = self._join(request)
+            reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
             self._last_response = time.monotonic()
             # A spool link makes up a wait until the hub's answer arrives.
             self.has_reached_hub |= not isinstance(reply, Wait) or reply.awaited is not Awaited.OTHER
@@ -244,25 +240,6 @@ class Session:
         for name, ranges in request.missing.items():
             path = request.at.get(name) or f"/state/{name}"
             self._connection.put(path, tensors[name].view(torch.uint8), ranges)
-
-    def _join(self, request: Join) -> JoinReply:
-        """Send one join request. Only here is an older hub's parsing error translated into the advice to upgrade."""
-        try:
-            reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
-        except RequestError as error:
-            if UNVERSIONED_REFUSAL in str(error) and (features := self._spec.features):
-                where = f"on the hub and its workers (found {UNVERSIONED})"
-                raise RequestError("refused", upgrade_message(features, where)) from error
-            if "KeyError('sizes')" not in str(error):  # see hub_messages.OWN_RESULT and BUDGETED
-                raise
-            if self._spec.has_own_result:
-                lacks = "semi_sync.codec: its version lacks result and result_feedback"
-            elif self._spec.budget:
-                lacks = "training.tokens: its version has no token budgets"
-            else:
-                raise
-            raise RequestError("refused", f"{lacks}; upgrade torchtitan-diloco on the hub") from error
-        return reply
 
     def _can_request_bootstrap(self, founders: int | None) -> bool:
         """Whether reporting a timeout could let the hub bootstrap with the present islands.

@@ -33,8 +33,9 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import key_of_state
 from torchtitan_diloco.outer.amendment_requests import needs_upgrade
 from torchtitan_diloco.outer.amendments import NEWER, TOKENS, amended
-from torchtitan_diloco.outer.features import MissingFeature, upgrade_message
+from torchtitan_diloco.outer.features import upgrade_message
 from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.outer.registry import MissingPlugin
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
 
@@ -104,13 +105,13 @@ class Hub:
         self._require_amendable(hello)
         try:
             self._check_settings(hello)
-        except MissingFeature as error:  # at a worker
+        except MissingPlugin as error:  # at a worker
             raise RequestError("refused", str(error)) from None
         entry = self.membership.take(hello.member)
         if isinstance(entry, str):
             return Wait(entry).to_json()
         entry.amendable = hello.amendable
-        entry.budget = hello.spec.settings.get(TOKENS, 0)
+        entry.budget = hello.spec.settings.get(TOKENS) or 0
         try:
             reply = self.handshake.join(entry, hello, self.policy)
         except RequestError as error:
@@ -136,15 +137,6 @@ class Hub:
                 except (ValueError, TypeError, ArithmeticError) as error:
                     raise RequestError("malformed", f"invalid merge settings: {error}") from None
                 self.policy = policy
-        elif spec.run_id == run.spec.run_id and (
-            missing := [one for one in run.spec.features if not one.plugin and one not in spec.features]
-        ):
-            # This also holds with island.amend: an older island would turn the feature off without knowing it.
-            where = (
-                "on this island if its version is older, and give the island the run's settings, since a run cannot "
-                "drop a feature"
-            )
-            raise RequestError("refused", upgrade_message(missing, where))
         elif why := run.spec.disagreement(spec, amended(run.amendments)):
             if run.state is None or not alone:
                 raise RequestError("refused", why)

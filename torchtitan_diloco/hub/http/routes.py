@@ -23,7 +23,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import OtherRelease, Resumable, UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, SPOOL, Access
 from torchtitan_diloco.hub.http.status import status_of
@@ -46,8 +46,8 @@ from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.inbox_routes import InboxRoutes
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message, whole
-from torchtitan_diloco.outer.features import MissingFeature
 from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.outer.registry import MissingPlugin
 from torchtitan_diloco.runtime import OnFailure, follow, report_only
 
 logger = logging.getLogger(__name__)
@@ -208,7 +208,7 @@ class Service:
         data = message(await body_of(request, MESSAGE_LIMIT))
         try:
             return parse(data)
-        except MissingFeature as error:
+        except (MissingPlugin, OtherRelease) as error:
             raise RequestError("refused", str(error)) from None
         except (ValueError, KeyError, TypeError, ArithmeticError) as error:
             raise RequestError("malformed", f"invalid {what}: {error}") from None

@@ -29,13 +29,11 @@ from torchtitan_diloco.checkpoint.milestones import (
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.hub.storage.tensor_files import PINNED, TensorFiles
+from torchtitan_diloco.outer.compared import FINGERPRINT
 from torchtitan_diloco.outer.identity import Identity, changed, identity_in
 from torchtitan_diloco.outer.origin import first_step
 
 logger = logging.getLogger(__name__)
-
-LAYOUT = "the model's parameters"
-"""The entry of a run's settings that holds the fingerprint of its fragments."""
 
 
 class HubMilestones:
@@ -99,7 +97,7 @@ class HubMilestones:
             else:
                 link_or_copy(source, folder / file)
                 tensors[file] = hashed(folder / file)
-        description = {"outer": state, "own": {"layout": spec["settings"].get(LAYOUT, "")}}
+        description = {"outer": state, "own": {"layout": spec["settings"].get(FINGERPRINT, "")}}
         hub = {"spec": spec, "entries": entries, "remote": remote}
         files = write_description(folder, description, tensors)
         record = self.record if identity_in(spec["settings"]) else None

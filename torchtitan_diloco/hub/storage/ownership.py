@@ -8,9 +8,10 @@ from pathlib import Path
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.store.hub_terms import STATE
 
 OWNER = "run.json"
-STATE, JOURNAL, REQUESTS = "state.json", "journal.jsonl", "amendments.json"
+JOURNAL, REQUESTS = "journal.jsonl", "amendments.json"
 _CONTENT = (
     OWNER,
     STATE,

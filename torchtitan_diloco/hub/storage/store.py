@@ -38,7 +38,7 @@ import xxhash
 from torchtitan_diloco.checkpoint.milestones import Milestone, milestones
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.durable import write_whole
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import OtherRelease, UserError, unwritable
 from torchtitan_diloco.hub.remote_tensor import digest_of
 from torchtitan_diloco.hub.storage import discarded
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
@@ -51,16 +51,15 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
 from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
-from torchtitan_diloco.outer.features import MissingFeature, MissingPlugin
 from torchtitan_diloco.outer.identity import Identity
-from torchtitan_diloco.outer.registry import PluginError
+from torchtitan_diloco.outer.registry import MissingPlugin, PluginError
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import start_thread
+from torchtitan_diloco.store.hub_terms import FORMAT, STATE, NewerFormat, current_manifest
 
 logger = logging.getLogger(__name__)
 
-FORMAT = 2
 RESIDUAL = "residual."
 
 
@@ -273,7 +272,7 @@ class FileStore(Store):
 
     def load(self) -> StoredState | None:
         """Raises UserError naming the file that is damaged."""
-        manifest = self._folder / "state.json"
+        manifest = self._folder / STATE
         if not manifest.exists():
             if self._index.count or self.milestones():
                 logger.warning(
@@ -281,9 +280,7 @@ class FileStore(Store):
                 )
             return None  # the islands will bootstrap the run from their own state
         try:
-            data = json.loads(checked(manifest.read_bytes()))
-            if data["format"] != FORMAT:
-                raise ValueError(f"it has format {data['format']!r}, this version reads {FORMAT}")
+            data = current_manifest(json.loads(checked(manifest.read_bytes())), self._folder)
             spec = RunSpec.from_json(data["terms"])
             state = spec.blank()
             self._parts.of(spec)
@@ -299,8 +296,10 @@ class FileStore(Store):
             lines = self._index.lines(state.generation, is_needed)  # a rollback repeats slot numbers
         except (MissingPlugin, PluginError) as error:
             raise UserError(f"{manifest} needs a plug-in: {error}") from error
-        except MissingFeature as error:
-            raise UserError(f"{manifest} is from a newer version: {error}") from error
+        except (NewerFormat, OtherRelease) as error:
+            raise UserError(
+                f"{manifest} is from a newer version ({error}); upgrade torchtitan-diloco"
+            ) from error
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise UserError(
                 f"{manifest} cannot be used: {error}; restore the folder from a copy, or move it away and start the hub "
@@ -474,7 +473,7 @@ class FileStore(Store):
         self._check_epoch()
         if rollbacks := since(rollbacks_of(manifest["state"]), self._published_generation):
             discarded.keep_state(self._folder, self._parts, rollbacks[-1].generation)
-        write_whole(self._folder / "state.json", [with_checksum(manifest)])
+        write_whole(self._folder / STATE, [with_checksum(manifest)])
         discarded.discard_milestones(self._folder, rollbacks)
         self._published_generation = generation_of(manifest["state"])
         kept = {entry["file"] for entry in manifest["files"].values()}

@@ -52,7 +52,6 @@ from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import distrust
 from torchtitan_diloco.outer.amendments import NEWER
-from torchtitan_diloco.outer.features import require
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
@@ -94,7 +93,7 @@ class Worker:
         self._last_reply = 0.0
         self._fault: WorkerLost | Fenced | None = None
         self.has_log = self.has_milestones = self.has_relay = False
-        self.features: list[str] = []
+        self.plugins: list[str] = []
         self.lost_results: set[str] = set()
 
     def holds(self, key: str) -> bool:
@@ -119,7 +118,7 @@ class Worker:
         self._headers[START] = start
         features = self._post("/worker/begin", {})
         self.has_log, self.has_milestones = "log" in features, "milestones" in features
-        self.has_relay, self.features = "relay" in features, features.get("features", [])
+        self.has_relay, self.plugins = "relay" in features, features.get("plugins", [])
 
     def do(self, op: str, **what: Any) -> dict[str, Any]:
         """Run an operation to completion. Raises WorkerLost, Fenced, or the worker's OSError, ValueError or UserError."""
@@ -308,9 +307,9 @@ class WorkerPool(MergeBackend):
         return lost
 
     def merger(self, spec: RunSpec) -> Merger:
-        """Raises MissingFeature if a worker is too old for the run."""
+        """Raises MissingPlugin if a worker lacks the run's outer optimizer."""
         for worker in self._workers:
-            require(spec.features, worker.features, f"on the worker {worker.url}, and restart the hub")
+            spec.require_plugin(worker.plugins, f"on the worker {worker.url}, and restart the hub")
         merger = spec.merger()
         self._spec, self._owners = spec, assign_fragments(spec.sizes, len(self._workers))
         return merger

@@ -37,11 +37,11 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.digest import digest
-from torchtitan_diloco.outer.features import FEATURES, installed_plugins
 from torchtitan_diloco.outer.kernels.jit import want_outer_step
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.registry import OUTER, installed
 from torchtitan_diloco.outer.state import FragmentState, OuterStep, OuterStepResult
 
 logger = logging.getLogger(__name__)
@@ -232,9 +232,9 @@ class WorkerService:
                 raise Superseded(f"a newer hub, epoch {self._held.epoch}, has claimed this worker")
             self._held = WorkerState(start)
             logger.info("serving hub epoch %d", self._held.epoch)
-        names = sorted([*FEATURES, *installed_plugins()])
-        features = {"features": names} if names else {}
-        return JSONResponse({"log": True, "milestones": True, "relay": True, **features})
+        return JSONResponse(
+            {"log": True, "milestones": True, "relay": True, "plugins": sorted(installed(OUTER))}
+        )
 
     async def _sync(self, request: Request) -> Response:
         """Register the open ``uploads``, report their progress, and free the keys in ``drop``."""

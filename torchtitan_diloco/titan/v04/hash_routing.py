@@ -12,9 +12,8 @@ from torchtitan.models.common.moe import MoE
 from torchtitan.models.deepseek_v4.moe import DeepSeekV4Router
 
 from torchtitan_diloco.checkpoint.staging import local
+from torchtitan_diloco.outer.compared import HASH_ROUTING
 from torchtitan_diloco.titan.tensors import modules_of_type
-
-SETTING = "the hash routing tables (give all islands the same checkpoint.initial_load_path)"
 
 
 class SeededRouter(DeepSeekV4Router):
@@ -46,4 +45,4 @@ def agreement(model_parts: Iterable[nn.Module]) -> dict[str, str]:
     """Return a checksum of the tables for islands to compare, or nothing if the model has none."""
     tables = [router.tid2eid for router in modules_of_type(model_parts, DeepSeekV4Router) if router.hash]
     data = b"".join(local(table).cpu().numpy().tobytes() for table in tables)
-    return {SETTING: xxhash.xxh3_64_hexdigest(data)} if tables else {}
+    return {HASH_ROUTING: xxhash.xxh3_64_hexdigest(data)} if tables else {}

@@ -17,6 +17,7 @@ from tests.helpers.hub_requests import (
     merge,
     spec_of,
 )
+from torchtitan_diloco.errors import OtherRelease
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.run import PAUSE_S
 from torchtitan_diloco.hub.core.slot import OpenSlot
@@ -24,7 +25,6 @@ from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.features import MissingFeature
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import select_participants
@@ -556,7 +556,7 @@ def test_a_change_that_the_state_does_not_fit_is_refused(tmp_path: Path, changed
 @pytest.mark.parametrize(
     "key, value",
     [
-        ("data manifest", ["other text"]),
+        ("data.manifest", ["other text"]),
         ("data.shared", False),
         ("data.seed", 7),
         ("data.held_out", 0.5),
@@ -584,7 +584,7 @@ def test_a_setting_that_the_hub_would_have_to_compute_with_must_be_known(
     assert hub.run.spec is not None
     spec = hub.run.spec.to_json()
     spec["settings"][f"semi_sync.{section}.clip"] = 0.5
-    with pytest.raises(MissingFeature, match=f"sets semi_sync.{section}.clip, .* upgrade the hub"):
+    with pytest.raises(OtherRelease, match=f"sets semi_sync.{section}.clip, .* upgrade the hub"):
         RunSpec.from_json(spec)
     hub.store.close()
 

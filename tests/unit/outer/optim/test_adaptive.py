@@ -13,12 +13,9 @@ from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.counting_sites import Fleet
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.outer import CodecConfig, OuterConfig
-from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net import hub_messages
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.adaptive import FADE_SETTING, SETTING, HeaviestDelta
-from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.merge.weighted_mean import Merged, weights
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
@@ -111,17 +108,6 @@ def test_the_hub_and_the_islands_follow_a_longer_fade(method, tmp_path):
     np.testing.assert_allclose(anchor_of(fleet)[:2] / 400, 0.2 + 0.8 * 0.75, atol=0.02)
 
 
-def test_only_a_changed_fade_is_compared_and_needs_the_feature():
-    def agreed(*flags):
-        return agreement(load_config(QUICKSTART, [f"--{SETTING}", *flags]).config)
-
-    assert FADE_SETTING not in agreed(f"--{FADE_SETTING}=0.2")
-    assert len(markers(agreed())) == 1
-    changed = agreed(f"--{FADE_SETTING}=0.5")
-    assert changed[FADE_SETTING] == 0.5
-    assert any(FADE_SETTING in marker and "0.7.0" in marker for marker in markers(changed))
-
-
 @pytest.mark.parametrize("ratio", [0, 1.5])
 def test_files_and_the_hub_refuse_a_fade_out_of_range(ratio):
     with pytest.raises(UserError, match=f"{FADE_SETTING}.*greater than 0 and at most 1"):
@@ -164,17 +150,6 @@ def test_a_run_without_the_setting_sends_nothing_new(tmp_path):
         fleet.cut(1, 10, 40)
         fleet.run()
     assert not any("discounts" in record.to_stored() for record in network.store.journal)
-    assert SETTING not in agreement(load_config(QUICKSTART).config)
-
-
-def test_a_hub_or_a_peer_without_the_feature_is_refused_by_name(monkeypatch):
-    settings = settings_of(1, CodecConfig(), 8) | {SETTING: True}
-    data = RunSpec.of(RUN, settings, fragments_of((10,)), False).to_json()
-    assert RunSpec.from_json(data).optimizer().adaptive and SETTING in data["sizes"][0]
-    assert SETTING in next(iter(markers(agreement(load_config(QUICKSTART, [f"--{SETTING}"]).config))))
-    monkeypatch.setattr(hub_messages, "FEATURES", {})
-    with pytest.raises(UserError, match=SETTING):
-        RunSpec.from_json(data)
 
 
 @pytest.mark.parametrize(

@@ -269,7 +269,7 @@ def test_with_several_backward_passes_the_gradients_travel_once(address, tmp_pat
 @pytest.mark.parametrize(
     "other, sentence",
     [
-        ({"width": 5}, r"island 1 and island 0 must agree on the ranks' shards: '\w+' here, '\w+' there"),
+        ({"width": 5}, r"island 1 and island 0 must agree on ranks.shards: '\w+' here, '\w+' there"),
         (
             {"settings": {"optimizer.lr": 2.0}},
             "island 1 and island 0 must agree on optimizer.lr: 2.0 here, 1.0 there",

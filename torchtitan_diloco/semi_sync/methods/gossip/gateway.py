@@ -9,6 +9,7 @@ from torchtitan_diloco.exchange.gossip.state_transfer import serve_state
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.net.inbox import Status
+from torchtitan_diloco.outer.compared import FINGERPRINT
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.membership import GossipMembership
@@ -41,7 +42,7 @@ class Gateway:
         """Open the mailbox and serve ``state`` to joining islands."""
         setup = self._setup
         assert setup.make_mailbox is not None
-        settings = setup.settings | {"the model's parameters": state.layout()}
+        settings = setup.settings | {FINGERPRINT: state.layout()}
         status = Status(
             setup.island, setup.incarnation, turn=turn_of(state.round), trained=trained, settings=settings
         )

@@ -11,6 +11,7 @@ from torchtitan_diloco.exchange.transport import Heal
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.amendments import differing_values
 from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
+from torchtitan_diloco.outer.compared import describe_differences
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState
@@ -155,9 +156,9 @@ class GossipMembership:
             self.obstacle = ""
         candidates = self._members() or [mailbox.status, *mailbox.peers().values()]
         for peer in candidates:
-            if values := differing_values(mailbox.status.settings, peer.settings, (), absent="default"):
-                shown = (f"{key}: {here} here, {there} there" for key, (here, there) in values.items())
-                raise UserError(f"this island and island {peer.island} must agree on {'; '.join(shown)}")
+            if values := differing_values(mailbox.status.settings, peer.settings, ()):
+                shown = describe_differences(values)
+                raise UserError(f"this island and island {peer.island} must agree on {shown}")
         return max(candidates, key=_precedence)
 
     def _absent_leader(self, saved_round: int) -> str:

@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from torchtitan_diloco.outer.identity import with_identities
+from torchtitan_diloco.outer.amendments import TOKENS, differing_values
+from torchtitan_diloco.outer.compared import describe_differences
 from torchtitan_diloco.outer.lineage import begins_with_others
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
 
@@ -96,9 +97,11 @@ def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str
         return f"island.id: another process is also running as island {record.island}; give each island its own id"
     if record.account.began_apart(reference.account):
         return begins_with_others(record.account.origin, reference.account.origin)
-    mine, theirs = with_identities(record.settings, reference.settings)
-    keys = sorted(k for k in mine.keys() | theirs.keys() if mine.get(k) != theirs.get(k))
-    if not keys:
+    values = differing_values(record.settings, reference.settings, ())
+    budgets = record.settings.get(TOKENS), reference.settings.get(TOKENS)
+    if budgets[0] != budgets[1]:  # without slots, no island can adopt another's budget
+        values[TOKENS] = budgets
+    if not values:
         return None
-    shown = "; ".join(f"{k}: {mine.get(k)!r} here, {theirs.get(k)!r} there" for k in keys)
+    shown = describe_differences(values)
     return f"island {record.island} and island {reference.island} must agree on {shown}"

@@ -76,7 +76,7 @@ class GradientSync(SemiSync):
         settings = {
             **setup.settings,
             "ranks": self.group.size,
-            "the ranks' shards": hashlib.sha256(layouts.encode()).hexdigest()[:16],
+            "ranks.shards": hashlib.sha256(layouts.encode()).hexdigest()[:16],
         }
         if setup.ledger is not None and setup.feed is not None:
             setup.ledger.begin(setup.feed.describe(), setup.feed.holds())
