@@ -5,12 +5,10 @@ import os
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import fields
-from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint.model_record import (
     LONGEST_SEQUENCE,
-    ModelRecord,
     recorded_settings,
     resumed_checkpoint,
     resumed_record,
@@ -25,10 +23,11 @@ from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
-from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.outer import first_sequence
 from torchtitan_diloco.outer.compared import TITAN_SERIES
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.planning.resources import checkpoint_size
+from torchtitan_diloco.store.migrations.defaults import RECORDED
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
 from torchtitan_diloco.titan.model import run_model
@@ -48,7 +47,6 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     """
     require_allocated_gpus()
     require_supported(resolved.config)
-    require_stored_settings(resolved.config, resolved.from_edition)
     cpu.install()
     from torchtitan_diloco.checkpoint.cooldown import with_cooldown
     from torchtitan_diloco.checkpoint.model_record import BOS
@@ -58,7 +56,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         inner_settings,
         lockstep_agreement,
     )
-    from torchtitan_diloco.data.reading.chat import chat_encoding, chat_file
+    from torchtitan_diloco.data.reading.chat import chat_file
     from torchtitan_diloco.data.reading.context_length import longest_sequence
     from torchtitan_diloco.data.reading.run_sources import CORPORA, held_out_placement
     from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM
@@ -70,7 +68,6 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     config = with_cooldown(resolved.config)
     cooldown = config.training.cooldown_tokens
     check_outer_plugin(config)
-    config.training.chat_encoding = chat_encoding(config)
     config.model.flavor_version = _flavor_version(config)
     if V04 and is_user_base(config.job.base) and "compile.enable" not in resolved.written:
         config.compile.enable &= cpu.accelerator_present()  # TorchTitan's flavors compile by default
@@ -94,7 +91,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         for warning in document_warnings(config) if warns else ():
             logger.warning("%s", warning)
         digests = [one["digest"] for one in corpora.values()]
-        config.data.held_out_from = placement = held_out_placement(config)
+        placement = held_out_placement(config)
         if config.data.held_out:
             shared[HELD_OUT_FROM] = placement
         shared |= corpus_agreement(config, digests)
@@ -135,7 +132,9 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         inner_settings=inner_settings(config),
         written=resolved.written,
         recorded_settings=recorded_settings(config)
-        | {CORPORA: corpora, LONGEST_SEQUENCE: longest_sequence(config)},
+        | {CORPORA: corpora, LONGEST_SEQUENCE: longest_sequence(config), RECORDED: resolved.defaults.values},
+        # Only an `IslandProcess` can read the file again, so no other caller's island asks for the run's defaults.
+        defaults=resolved.defaults if resolved.defaults.source is Source.RUN else RunDefaults(),
         chat_encoding=config.training.chat_encoding if is_chat else "",
         **sections,
         **replaced,
@@ -230,23 +229,8 @@ def _held_out_set(config: RunConfig, trainer: Any) -> Any:
 
 
 def _flavor_version(config: RunConfig) -> Any:
-    """Resolve model.flavor_version. A checkpoint of an earlier release has a model of 0.3."""
-    if not (V04 and is_user_base(config.job.base)):
-        return "0.3"
-    if config.model.flavor_version != "auto":
-        return config.model.flavor_version
-    record = resumed_record(config) or _branch_record(config)
-    return "installed" if record is None else record.settings.get("model", {}).get("flavor_version", "0.3")
-
-
-def _branch_record(config: RunConfig) -> ModelRecord | None:
-    """Return the record at checkpoint.initial_load_path, or None if that is no checkpoint or milestone of a run."""
-    from torchtitan_diloco.checkpoint.branch_point import SETTING, Stored
-
-    with suppress(OSError, ValueError):  # the island reports a damaged folder when it loads that
-        if (path := config.checkpoint.initial_load_path) and (stored := Stored.read(Path(path))).description:
-            return ModelRecord.read(stored.folder, stored.files, SETTING, tokenizer=False) or ModelRecord({})
-    return None
+    """Return model.flavor_version where it can have an effect. A site with 0.3 may be in a run that has "installed"."""
+    return config.model.flavor_version if V04 and is_user_base(config.job.base) else "0.3"
 
 
 def _open_corpora(config: RunConfig) -> dict[str, Any]:

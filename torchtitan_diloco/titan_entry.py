@@ -10,6 +10,7 @@ import sys
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -17,20 +18,23 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import tyro
+from torchtitan import config as titan_config
 
 from torchtitan_diloco.config.folders import island_folder
-from torchtitan_diloco.config.load import Resolved, load_config
+from torchtitan_diloco.config.load import Resolved, load_again, load_config
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
-from torchtitan_diloco.config.schema.fields import keys
+from torchtitan_diloco.config.schema.fields import get, keys, put
+from torchtitan_diloco.config.defaults import KEYS
 from torchtitan_diloco.config.schema.titan_names import is_user_base
-from torchtitan_diloco.config.validation.consistency import comparable, must_agree
+from torchtitan_diloco.config.stored_defaults import at_site
+from torchtitan_diloco.config.validation.consistency import agreed_settings, comparable, must_agree
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.island.lifecycle.drain import listen
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.titan.api import derive
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.generate_catalog import base_config
-from torchtitan_diloco.titan.held_out_loader import keep_held_out_samples
 from torchtitan_diloco.titan.own_classes import extended
 from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.train import IslandProcess, report, require_torchrun
@@ -48,6 +52,11 @@ _FIELDS = {
 _OTHER_TYPES = ("model.", "optimizer.param_groups", "parallelism.context_parallel_load_balancer")
 """Keys whose namesakes in the trainer's configuration hold TorchTitan's objects."""
 
+_OWN_SECTIONS = ("island.", "transport.", "semi_sync.", "milestones.")
+"""The sections that the trainer's configuration has as they are in the file."""
+_DEFAULTS: ContextVar[RunDefaults | None] = ContextVar("defaults", default=None)
+"""The run's defaults, while the config function is called again to take them."""
+
 
 class Origin:
     """The file and settings that a configuration was made from, and its ``values`` at that time."""
@@ -55,13 +64,16 @@ class Origin:
     def __init__(self, file: Path, settings: Mapping[str, Any]) -> None:
         self.file = file
         self.settings = dict(settings)
+        self.defaults = _DEFAULTS.get()
         self.values: dict[str, Any] = {}
+        self.read_with = RunDefaults()
+        """The defaults that went into those values."""
         self.config_class: type = DiLoCoTrainer.Config
         """The class of the configuration, which derives from that of the user's trainer."""
 
     def load(self, changes: Mapping[str, Any]) -> Resolved:
         """Load and check the file, with the settings and then ``changes`` on top. Raises UserError."""
-        return load_config(self.file, {**self.settings, **changes}).with_model()
+        return load_config(self.file, {**self.settings, **changes}, defaults=self.defaults).with_model()
 
 
 @dataclass(kw_only=True, slots=True)
@@ -95,7 +107,11 @@ class FlaggedConfig(DiLoCoTrainer.Config):
             if resolved.config.islands and _ID in changes:
                 raise UserError(f"{_ID}: it selects an [[islands]] table, so pass it to with_diloco")
             require_torchrun(sys.argv[1:], ENTRY_POINT)
-            process.run(resolved, Path(self.dump_folder), self._final)
+            folder = Path(self.dump_folder)
+            # A flag or the config function may have named another folder, with the run's checkpoints.
+            if folder != island_folder(resolved.config):
+                resolved = load_again(resolved, RunDefaults(at_site(resolved.config, folder), Source.RUN))
+            process.run(resolved, folder, self._final)
 
     def _trains(self) -> bool:
         """Return False for TorchTitan's seed checkpoints and its dry runs on a fake process group."""
@@ -113,16 +129,36 @@ class FlaggedConfig(DiLoCoTrainer.Config):
     def _final(self, resolved: Resolved) -> Any:
         """Return a configuration that builds the trainer. ``resolved`` includes the changes."""
         assert self._origin is not None
+        read, now = self._origin.read_with, resolved.defaults
+        is_current = read == now or read.source is now.source is Source.RELEASE
+        return (self if is_current else _parsed_again(now))._final_as_read(resolved)
+
+    def _final_as_read(self, resolved: Resolved) -> Any:
+        assert self._origin is not None
         config = derive(self, self._origin.config_class)
         config.lighthouse = resolved.config.lighthouse  # it may have moved
+        # A flag such as --semi_sync.method also changes the defaults that depend on it.
+        for key in KEYS:
+            if key.startswith(_OWN_SECTIONS):
+                put(config, key, get(resolved.config, key))
+        config.agreement |= {key: value for key, value in agreed_settings(resolved.config).items() if key in KEYS}
         if any(not key.startswith(("island.", "lighthouse.")) for key in self._changes()):
             changed = trainer_config(resolved, quiet=True)
             config.recorded_settings = changed.recorded_settings
             config.inner_settings = changed.inner_settings
-        is_moved = Path(self.dump_folder) != island_folder(resolved.config)
-        if is_moved and resolved.config.data.held_out_from == "auto":
-            keep_held_out_samples(config)
         return config
+
+
+def _parsed_again(defaults: RunDefaults) -> FlaggedConfig:
+    """Let TorchTitan call the config function and apply its flags again, with these defaults."""
+    parse = titan_config.ConfigLoader().load if V04 else titan_config.ConfigManager().parse_args
+    token = _DEFAULTS.set(defaults)
+    try:
+        config: FlaggedConfig = parse()
+    finally:
+        _DEFAULTS.reset(token)
+    config.__post_init__()
+    return config
 
 
 def island_config(file: Path, settings: Mapping[str, Any]) -> FlaggedConfig:
@@ -133,7 +169,7 @@ def island_config(file: Path, settings: Mapping[str, Any]) -> FlaggedConfig:
         flags = {flag.key: flag.text for flag in parse_overrides(sys.argv[1:])}
     origin = Origin(file, settings)
     resolved = origin.load({})
-    # TorchTitan applies the flag too late to select a table, or the checkpoint that says which flavors the run has.
+    # TorchTitan applies the flag too late to select a table, or the checkpoint that has the run's first sequence.
     if _ID in flags and (resolved.config.islands or is_user_base(resolved.config.job.base)):
         origin.settings[_ID] = flags[_ID]
         resolved = origin.load({})
@@ -151,6 +187,7 @@ def island_config(file: Path, settings: Mapping[str, Any]) -> FlaggedConfig:
                 process.claim(resolved, island_folder(resolved.config))
             raise
     origin.values = deepcopy(_values(config))
+    origin.read_with = resolved.defaults
     origin.config_class = type(config)
     return derive(config, extended(FlaggedConfig, type(config)), _origin=origin)
 

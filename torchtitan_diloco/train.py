@@ -30,10 +30,10 @@ from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.checkpoint.milestone_command import following
 from torchtitan_diloco.checkpoint.publishers import HANDS_OVER, IslandPublisher, runs_at_island
 from torchtitan_diloco.config.folders import island_folder, run_folder
-from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
+from torchtitan_diloco.config.load import Resolved, load_again, load_config, take_config_file
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.timeouts import stuck_limit_s, timeouts
-from torchtitan_diloco.errors import HubRefusal, Rejected, Unanswered, UserError, may_pass
+from torchtitan_diloco.errors import HubRefusal, OtherDefaults, Rejected, Unanswered, UserError, may_pass
 from torchtitan_diloco.island.accelerator import (
     UnusableAccelerator,
     has_allocated_gpus,
@@ -49,6 +49,7 @@ from torchtitan_diloco.observe.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.observe.logs import hush_clients
 from torchtitan_diloco.observe.reading import HUB, read_state
 from torchtitan_diloco.observe.stacks import StackWriter
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.preflight.toolchain import explain_failure
 from torchtitan_diloco.process import LAUNCHER_PID, die_with_parent, quick_imports
 from torchtitan_diloco.runtime import describe_failure
@@ -335,14 +336,20 @@ class IslandProcess:
         if self._lease is not None:
             say("\n  ".join(["timeouts:", *timeouts(resolved.config)]))
         import_trainer()
-        data = resolved.config.data
-        follows_run = (
-            data.held_out > 0 and data.held_out_from == "auto" and not _has_checkpoint(resolved, folder)
-        )
         trainer_config = configure(resolved)
         say_findings(resolved)
         with self._milestone_command(resolved.config, folder):
-            self._train(trainer_config, folder, follows_run=follows_run)
+            defaults = self._train(trainer_config, resolved)
+            while defaults is not None:
+                del trainer_config
+                _forget_trainer()
+                address = resolved.config.lighthouse.address  # it may have moved
+                resolved = self._resolved = load_again(resolved, defaults)
+                resolved.config.lighthouse.address = address
+                if self._lease is not None:
+                    say("starting again with the defaults that the run began with")
+                trainer_config = configure(resolved)
+                defaults = self._train(trainer_config, resolved)
 
     @contextmanager
     def _milestone_command(self, config: RunConfig, folder: Path) -> Iterator[None]:
@@ -368,41 +375,15 @@ class IslandProcess:
             if is_done():
                 finish(is_stopping)
 
-    def _train(self, trainer_config: Any, folder: Path, *, follows_run: bool) -> None:
-        """Train. With ``follows_run``, start once more if the run refuses the island's choice of held-out samples."""
-        from torchtitan_diloco.data.auditing.ledger import has_joined
-        from torchtitan_diloco.outer.identity import HELD_OUT_FROM
-        from torchtitan_diloco.titan.held_out_loader import record_placement, with_other_placement
-
-        other = with_other_placement(trainer_config) if follows_run else None
-        try:
-            self._train_with_buffers_of_run(trainer_config)
-            return
-        except UserError as refusal:
-            if other is None or HELD_OUT_FROM not in str(refusal) or has_joined(folder):
-                raise
-        if self._lease is not None:
-            say(f'starting again with data.held_out_from = "{other.dataloader.held_out_from}", as in the run')
-            record_placement(other)
-        _forget_trainer()
-        self._train_with_buffers_of_run(other)
-
-    def _train_with_buffers_of_run(self, trainer_config: Any) -> None:
-        """Train. Start once more if the run refuses the island because it has begun without averaging its buffers."""
-        from torchtitan_diloco.island.buffer_rule import shows_outer_step, with_outer_step
-
-        assert self._resolved is not None
-        other = with_outer_step(trainer_config)
+    def _train(self, trainer_config: Any, resolved: Resolved) -> RunDefaults | None:
+        """Train, or return the run's defaults if the island has to take those first. Their source rises each time."""
+        trainer_config.defaults = resolved.defaults
         try:
             train(trainer_config, self._on_built)
-            return
-        except UserError as refusal:
-            if other is None or not shows_outer_step(refusal, self._resolved.config):
-                raise
-        if self._lease is not None:
-            say(f'starting again with island.buffers = "{other.island.buffers}", as in the run')
-        _forget_trainer()
-        train(other, self._on_built)
+        except OtherDefaults as refusal:
+            defaults: RunDefaults = refusal.defaults
+            return defaults
+        return None
 
     def _on_built(self) -> None:
         self._has_trainer = True

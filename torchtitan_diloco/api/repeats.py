@@ -5,16 +5,18 @@ import json
 import os
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint.model_record import AVERAGED, EXPORTED_BY, RECORD_FILE
+from torchtitan_diloco.config.defaults import KEPT_KEYS, KEYS
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import as_written
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.parsing.toml_changes import changed_keys, written_values
+from torchtitan_diloco.config.schema.fields import items
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.paths import files_below
@@ -78,16 +80,26 @@ def is_trained(folder: Path, argv: list[str]) -> bool:
     with suppress(UserError, OSError, ValueError, KeyError):  # `run` reports what is wrong with the folder
         record = json.loads((folder / RUN).read_bytes())
         before = load_config(folder / CONFIG).config
-        before.island.amend = request.config.island.amend  # a resume sets it
         run = read_folders(folder)
         return (
-            (before, record["ranks"]) == (request.config, list(request.ranks.values()))
+            _is_same_run(before, request.config, request.defaulted)
+            and record["ranks"] == list(request.ranks.values())
             and all(run.summaries()[island].state == "done" for island in request.ranks)
             and not has_diverged(run)
             and not any(map(has_pending_request, folder.glob("island-*")))
             and record["digests"]["data"] == prepare_data(request.config, request.ranks).manifests
         )
     return False
+
+
+def _is_same_run(before: RunConfig, now: RunConfig, defaulted: Collection[str]) -> bool:
+    """Compare two runs' settings, apart from the defaults that follow the release and what the corpora's digests show."""
+    ignored = {"island.amend", "job.edition", *(KEYS - set(KEPT_KEYS)).intersection(defaulted)}
+
+    def compared(config: RunConfig) -> dict[str, Any]:
+        return {key: value for key, value in items(config) if key not in ignored and not key.endswith(".bos")}
+
+    return compared(before) == compared(now)
 
 
 def model_inputs(config: RunConfig) -> dict[str, str]:

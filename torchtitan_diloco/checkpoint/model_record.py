@@ -20,12 +20,13 @@ from torchtitan_diloco.checkpoint.commit_marker import Files, complete_checkpoin
 from torchtitan_diloco.config.dump import drop_unwritable, shown
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.diloco import DataConfig
-from torchtitan_diloco.config.schema.fields import as_data
+from torchtitan_diloco.config.schema.fields import as_data, put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.identity import Identity
 from torchtitan_diloco.store.migrations.model_record import migrate_record_settings
+from torchtitan_diloco.store.migrations.defaults import resolved_choices
 
 RECORD_FILE = "model_record.json"
 AVERAGED = "averaged.json"
@@ -125,8 +126,8 @@ class ModelRecord:
             return given or RunConfig()
         trained = msgspec.convert(self.settings, RunConfig)
         trained.model.hf_assets_path = str(folder / TOKENIZER)
-        if "flavor_version" not in self.settings.get("model", {}):  # before 0.9.0
-            trained.model.flavor_version = "0.3"
+        for key, value in resolved_choices(self.settings).items():
+            put(trained, key, value)
         if given is None:
             return trained
         config = replace(deepcopy(given), model=trained.model, semi_sync=trained.semi_sync)
@@ -144,7 +145,7 @@ def recorded_settings(config: RunConfig) -> dict[str, Any]:
     settings = {
         "pretokenized": only_token_files(config),
         BOS: trains_with_bos(config),
-        "job": {"base": config.job.base, "edition": config.job.edition},
+        "job": {"base": config.job.base},
         "optimizer": {"lr": config.optimizer.lr},  # a branch compares it with its own
         "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
         **{name: as_data(getattr(config, name)) for name in sections},

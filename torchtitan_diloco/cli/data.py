@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import tyro
@@ -21,7 +21,6 @@ from torchtitan_diloco.cli.arguments import (
     shown_as_output,
 )
 from torchtitan_diloco.cli.sources import run_folders
-from torchtitan_diloco.config.schema.diloco import Bos
 from torchtitan_diloco.config.schema.ranges import SHARE_FORM, is_share
 from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
 from torchtitan_diloco.data.corpus import first_tokens
@@ -83,7 +82,7 @@ class Prepare:
     """Format of the input. `auto` detects it for each file. `file` makes each text file one document, and `lines`
     each line.
     """
-    bos: Bos = "always"
+    bos: Literal["always", "tokenizer"] = "always"
     """`always` begins each document with the BOS token that the tokenizer names. `tokenizer` does so only if the tokenizer
     adds it to a prompt too. Use that for new runs, so that an export keeps the original tokenizer.
     """

@@ -18,7 +18,6 @@ from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.hub.spool_mirrors import uses_rclone
-from torchtitan_diloco.island.edition_change import hub_settings, require_stored_settings
 from torchtitan_diloco.listening import is_loopback, lacks_privilege, port_of, privileged_port_remedy
 from torchtitan_diloco.net.alert_receivers import check_receivers
 from torchtitan_diloco.sites.load import folders
@@ -86,7 +85,7 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
 
 def add(file: Path, island: int, hosts: Sequence[str]) -> None:
     """Give one island a token and a folder, even if it was revoked. Raises UserError."""
-    from torchtitan_diloco.findings.stored_run import COUNT, counts_tables  # slow: imports Arrow
+    from torchtitan_diloco.findings.stored_run import COUNT, counts_tables, hub_state  # slow: imports Arrow
 
     run = _load(file)
     config, folder = run.config, RunHubFolder(run)
@@ -100,7 +99,7 @@ def add(file: Path, island: int, hosts: Sequence[str]) -> None:
         raise UserError(f"island {island} already has a token; to replace it, run `hub revoke` first")
     is_new = not folder.site(island).exists()
     _write(run, folder, [island], {}, hosts, DAYS)
-    if is_new and counts_tables(run) and not hub_settings(config):
+    if is_new and counts_tables(run) and not hub_state(config):
         warning = f"the new table changes {COUNT}; run `hub init`, and give every site its new folder"
         print(f"warning: {warning}", file=sys.stderr)
 
@@ -123,7 +122,6 @@ def _require_fit(run: Resolved) -> None:
     """Raise UserError if the hub would refuse the sites' jobs."""
     from torchtitan_diloco.findings.stored_run import run_findings  # slow: imports Arrow
 
-    require_stored_settings(run.config, run.from_edition)
     found = list(run_findings(run, run.config, at_site=False, may_connect=False))
     findings.require_no_errors(found)
     print_findings(found)

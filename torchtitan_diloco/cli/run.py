@@ -15,6 +15,7 @@ from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
 from torchtitan_diloco.errors import EXIT_DONE, UserError
+from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
 from torchtitan_diloco.launcher.display import say
 from torchtitan_diloco.launcher.launch import Dependencies, Request, launch
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S
@@ -94,7 +95,7 @@ def request_of(
     for name in overrides:
         if name.partition("=")[0] == "--island.id":
             raise UserError("island.id: `run` numbers its islands itself, from 0; leave it out")
-    resolved = load_config(file, overrides).with_model()
+    resolved = with_defaults_of_hub(load_config(file, overrides), needs_token=False).with_model()
     config = resolved.config
     request = Request(
         config=config,

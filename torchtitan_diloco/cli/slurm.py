@@ -22,6 +22,7 @@ from torchtitan_diloco.data.reading.checks import (
     unverified_corpora,
 )
 from torchtitan_diloco.errors import Finding, UserError, unwritable
+from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
 from torchtitan_diloco.net.reachability import missing_rendezvous
 from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
@@ -138,6 +139,8 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
             "--if-missing leaves a queued chain as it is, and --add extends it; give only one of the two"
         )
     resolved = load_config(options.file, overrides).with_model()
+    if not options.dry_run:
+        resolved = with_defaults_of_hub(resolved)
     run = resolved.config
     several = not run.semi_sync.traits.standalone and run.semi_sync.num_islands > 1
     if options.island is None and several and not run.islands:

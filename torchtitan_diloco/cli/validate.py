@@ -20,8 +20,9 @@ from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.overrides import is_bare_setting
 from torchtitan_diloco.config.schema.fields import items, leaves
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.errors import DEFAULT
+from torchtitan_diloco.config.validation.errors import DEFAULTS
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
 from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.planning.batches import estimated_shares
 from torchtitan_diloco.planning.display import share_lines
@@ -86,7 +87,7 @@ def main(argv: list[str]) -> int:
     problems = []
     for file in options.files:
         try:
-            resolved = load_config(file, overrides).with_model()
+            resolved = with_defaults_of_hub(load_config(file, overrides)).with_model()
         except ConfigError as e:
             problems += e.problems
             continue
@@ -144,7 +145,7 @@ def render(resolved: Resolved) -> Iterator[Text]:
     name_width = max(len(key) for key, _, _ in rows)
     value_width = max(len(value) for _, value, _ in rows if len(value) <= 40)
     for key, value, origin in rows:
-        style = "dim" if origin == DEFAULT else ""
+        style = "dim" if origin in DEFAULTS else ""
         yield Text(f"  {key:<{name_width}} = {value:<{value_width}}  {origin}", style=style)
 
 

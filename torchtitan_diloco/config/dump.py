@@ -19,14 +19,14 @@ ABSENT = "none"
 
 
 def to_toml(config: RunConfig) -> str:
-    """The configuration as TOML: every key, absent ones (None) left out. Loading it gives an equal configuration.
+    """The configuration as TOML: every key. Loading it gives an equal configuration.
 
-    With job.base or an edition, absent ones are written as "none", since a key left out would come from there. With
-    [[islands]], island.id is left out: the command line selects the island.
+    Absent keys are written as "none", since a key left out would come from job.base or a default. With [[islands]],
+    island.id is left out: the command line selects the island.
     """
     config = deepcopy(config)
     escape_paths(config)
-    document = _plain(config, keep_absent=bool(config.job.base) or config.job.edition > 1)
+    document = _plain(config)
     drop_unwritable(document, config)
     if config.islands:
         del document["island"]["id"]
@@ -49,7 +49,7 @@ def drop_unwritable(document: dict[str, Any], config: RunConfig) -> None:
             table.pop(leaf, None)
 
 
-def _plain(value: Any, *, keep_absent: bool) -> Any:
+def _plain(value: Any) -> Any:
     if isinstance(value, IslandTable):
         return _island(value)
     if is_dataclass(value) and not isinstance(value, type):
@@ -57,14 +57,14 @@ def _plain(value: Any, *, keep_absent: bool) -> Any:
         named = ((f.name, getattr(value, f.name)) for f in fields(value))
         optional = {name for name, kind in kinds(table).items() if kind.optional}
         return {
-            name: ABSENT if v is None else _plain(v, keep_absent=keep_absent)
+            name: ABSENT if v is None else _plain(v)
             for name, v in named
-            if (v is not None and v != {}) or (keep_absent and name in optional)
+            if (v is not None and v != {}) or name in optional
         }
     if isinstance(value, dict):  # a plug-in's options, whose defaults need not be None
         return {name: ABSENT if v is None else v for name, v in value.items()}
     if isinstance(value, list):
-        return [_plain(v, keep_absent=keep_absent) for v in value]
+        return [_plain(v) for v in value]
     return value
 
 
@@ -77,7 +77,7 @@ def _island(table: IslandTable) -> dict[str, Any]:
         for part in parents:
             node = node.setdefault(part, {})
         value = table.settings[key]
-        node[leaf] = ABSENT if value is None else _plain(value, keep_absent=True)
+        node[leaf] = ABSENT if value is None else _plain(value)
     return document
 
 

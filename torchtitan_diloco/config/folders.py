@@ -16,3 +16,8 @@ def run_folder(config: RunConfig) -> Path:
 def island_folder(config: RunConfig) -> Path:
     """This island's folder in the run folder; TorchTitan's dump folder."""
     return run_folder(config) / f"island-{config.island.id}"
+
+
+def hub_folder(config: RunConfig) -> Path:
+    """The folder of the hub's durable state."""
+    return Path(config.hub.dir) if config.hub.dir else run_folder(config) / "syncer"

@@ -3,15 +3,15 @@
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import tomli
 
-from torchtitan_diloco.config import edition, hf_config
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.corpus_names import rename_corpora
 from torchtitan_diloco.config.dump import to_toml
+from torchtitan_diloco.config.parsing.default_layer import EDITION, DefaultLayer
 from torchtitan_diloco.config.parsing.deferred import Deferred
 from torchtitan_diloco.config.parsing.expansion import expand_paths
 from torchtitan_diloco.config.parsing.fault_tolerance import SECTION, read_fault_tolerance
@@ -33,16 +33,16 @@ from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
-from torchtitan_diloco.config.schema.fields import get, items, keys, put
+from torchtitan_diloco.config.schema.fields import get, items, keys
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
-from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError, Problems
+from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError, Problems
 from torchtitan_diloco.config.validation.lighthouse import founder_notes
 from torchtitan_diloco.config.validation.rules import WORLD, broken_ranges, broken_relations
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.outer import adaptive
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.plugin_options import TABLES, is_option, options_in
 from torchtitan_diloco.outer.registry import OUTER, is_known
 
@@ -55,31 +55,38 @@ _SOURCES, _SHARED = "data.sources", "data.shared"
 
 
 def load_config(
-    path: str | Path, overrides: Mapping[str, Any] | Sequence[str] = (), *, needs_plugins: bool = True
+    path: str | Path,
+    overrides: Mapping[str, Any] | Sequence[str] = (),
+    *,
+    needs_plugins: bool = True,
+    defaults: RunDefaults | None = None,
 ) -> Resolved:
     """Load and check one file, with command-line settings on top.
 
     Of a file with [[islands]], ``--island.id N`` among the overrides picks the settings of island N. Values come from the
-    command line, the island's table, the rest of the file, the function that job.base names, job.edition and the
-    defaults, in this order. All islands of the file are checked.
+    command line, the island's table, the rest of the file, the function that job.base names and the defaults, in
+    this order. All islands of the file are checked.
 
     Args:
         path: TOML file. In its paths ``~`` and variables are expanded; relative paths stay
             relative to the working directory.
         overrides: Settings that win over the file, as ``{"training.steps": 10}`` or ``["--training.steps", "10"]``.
         needs_plugins: False accepts an outer optimizer or a transport that is not installed, without its options.
+        defaults: Those of the run; empty for a new run. Without the argument, they come from what the run has stored on
+            this machine, or else from this release.
 
     Raises:
         ConfigError: with all problems at once, one line each.
     """
     loader = _Loader(str(path))
     loader.read_file()
-    loader.read_command_line(as_arguments(overrides))
+    words = tuple(as_arguments(overrides))
+    loader.read_command_line(words)
     loader.settle_islands()
     loader.settle_options(needs_plugins)
     loader.start_from_base()
-    loader.apply_edition()
-    loader.settle_outer_step()
+    kept = loader.apply_defaults(defaults)
+    loader.check_count()
     loader.check_rules()
     loader.problems.raise_if_any()
     layers = loader.layers(loader.picked)
@@ -90,7 +97,12 @@ def load_config(
     weights_at = loader.weights_at(config)
     remarks = [*loader.notes, *expansion.notes, *notes(config, origins), *founder_notes(config, weights_at)]
     changed = frozenset(expansion.changed)
-    return Resolved(config, origins, Path(path), remarks, changed, expansion.written, weights_at)
+    return Resolved(config, origins, Path(path), remarks, changed, expansion.written, weights_at, kept, words)
+
+
+def load_again(resolved: Resolved, defaults: RunDefaults) -> Resolved:
+    """Load the same file and command line with other defaults. Raises ConfigError."""
+    return load_config(resolved.path, resolved.overrides, defaults=defaults)
 
 
 def load_legible(path: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
@@ -118,6 +130,9 @@ class _Loader:
         self.problems = Problems(file)
         self.base, self.written, self.command = Layer(), Layer(), Layer()
         self.read = False
+        self.has_count = False
+        """Whether the user has set the number of islands beside [[islands]] tables."""
+        self.has_fault_tolerance = False
         self.islands: list[Island] = []
         self.picked: Island | None = None
         """The island that the command line names."""
@@ -185,6 +200,7 @@ class _Loader:
         reader.read({name: value for name, value in document.items() if name not in (KEY, SECTION)})
         if SECTION in document:
             read_fault_tolerance(reader, document[SECTION])
+            self.has_fault_tolerance = True
         self.deferred, self.renamed, self.notes = reader.deferred, reader.renamed, reader.notes
         if KEY in document:
             self.add_islands(document[KEY], lines)
@@ -253,7 +269,10 @@ class _Loader:
             self.problems.add(
                 COMMAND_LINE, _ID, f"no [[islands]] table has the id {wanted}; there are {there}"
             )
-        self.settle_count()
+        if _COUNT not in self.written.values | self.command.values:
+            self.written.put(_COUNT, len(self.islands), self.islands[0].where)
+        else:
+            self.has_count = True
         in_tables = {own: key for key, own in OWN_KEY.items()}
         for key in (in_tables.get(key, key) for key in self.command.values):
             beaten = [island for island in self.islands if key in island.layer.values]
@@ -274,14 +293,6 @@ class _Loader:
             island.layer.put(_ID, island.table.id, island.where)
             if island.table.name:
                 island.layer.put("island.name", island.table.name, island.layer.where.get("name"))
-
-    def settle_outer_step(self) -> None:
-        """Give the adaptive outer step its own defaults, because the usual ones already assume several islands."""
-        layers = (self.written, self.command)
-        given = self.base.values | self.written.values | self.command.values
-        for key, value in adaptive.DEFAULTS.items() if given.get(adaptive.SETTING) else ():
-            if key not in given and not any(key in layer.bad for layer in layers):
-                self.written.put(key, value, place(adaptive.SETTING, layers))
 
     def settle_options(self, needs_plugins: bool) -> None:
         """Import the plug-ins that the settings name, check their options, and put their defaults in the lowest layer."""
@@ -321,12 +332,14 @@ class _Loader:
         for problem in dict.fromkeys(found):
             self.problems.add(*problem)
 
-    def settle_count(self) -> None:
+    def check_count(self) -> None:
         """The initial members have the ids from 0. With elastic data, further tables describe sites that join later."""
+        if not self.islands:
+            return
         count, ids = len(self.islands), [island.table.id for island in self.islands]
         values = self.written.values | self.command.values
-        is_elastic = (self.edition_values() | values).get("data.assignment") == "elastic"
-        if is_elastic and _COUNT in values:
+        is_elastic = (self.base.values | values).get("data.assignment") == "elastic"
+        if is_elastic and self.has_count:
             if missing := next((str(i) for i in range(min(values[_COUNT], count + 1)) if i not in ids), None):
                 message = (
                     f"({values[_COUNT]}) includes island {missing}, which has no [[islands]] table; add one"
@@ -344,8 +357,6 @@ class _Loader:
             if layer.values.get(_COUNT, count) != count:
                 message = f"({layer.values[_COUNT]}) is not the number of [[islands]] tables ({count}); leave it out"
                 self.problems.add(layer.where.get(_COUNT), _COUNT, message)
-        if _COUNT not in values:
-            self.written.put(_COUNT, count, self.islands[0].where)
 
     def settle_sizes(self) -> None:
         """Apply [slurm] sizes as island defaults, or as overrides if given on the command line."""
@@ -409,45 +420,20 @@ class _Loader:
         except UserError as e:
             self.problems.add(place("model.hf_config", self.layers(None)), "model.hf_config", str(e))
 
-    # ---- the edition
-
-    def apply_edition(self) -> None:
-        """Put the edition's values in the lowest layer, and in the sources' tables."""
-        values = self.edition_values()
-        if not values:
-            return
-        for key in values.keys() - self.set_by_base():
-            self.base.put(key, values[key], edition.ORIGIN)
-        for layer in self.given_layers():
-            sources = layer.values.get(_SOURCES, [])
-            for i, source in enumerate(sources):
-                key = f"{_SOURCES}[{i}].bos"
-                if source.prepare_from and key not in layer.where:
-                    sources[i] = replace(source, bos=edition.BOS)
-                    layer.where[key] = edition.ORIGIN
+    def apply_defaults(self, known: RunDefaults | None) -> RunDefaults:
+        """Complete the lowest layer and the sources' tables, and return the defaults that the run keeps."""
+        if self.has_fault_tolerance and EDITION not in self.written.values:
+            self.written.put(EDITION, 1, None)  # those values are closest to TorchFT's
+        # The island that the command line names is the first to be looked for.
+        islands = sorted(self.islands, key=lambda island: island is not self.picked)
+        stacks = [self.layers(island) for island in islands] or [self.layers(None)]
+        layer = DefaultLayer(self.base, stacks, self.config)
+        kept = layer.apply(known)
+        self.notes += layer.notes
         for i, island in enumerate(self.islands):
-            supplied = (key for key, where in island.layer.where.items() if where == edition.ORIGIN)
-            self.written.where |= {f"{KEY}[{i}].{key}": edition.ORIGIN for key in supplied}
-
-    def edition_values(self) -> dict[str, Any]:
-        """Return the values that job.edition gives this run. Values outside their ranges count as absent."""
-        if (self.written.values | self.command.values).get(edition.KEY) != edition.LATEST:
-            return {}
-        stacks = self.stacks()
-        configs = [combine(layers) for layers in stacks]
-        for config in configs:
-            for key in keys().keys() & dict(broken_ranges(config)):
-                put(config, key, get(RunConfig(), key))
-        from_base = self.set_by_base()
-        given = [from_base.union(*(layer.values for layer in layers[1:])) for layers in stacks]
-        return edition.fill(configs, given)
-
-    def set_by_base(self) -> set[str]:
-        """Return the keys that the config function has chosen. A user's function may have chosen a default on purpose."""
-        is_own = is_user_base((self.written.values | self.command.values).get("job.base", ""))
-        default = RunConfig()
-        shared = edition.KEYS.intersection(self.base.values)
-        return {key for key in shared if is_own or self.base.values[key] != get(default, key)}
+            supplied = {key: where for key, where in island.layer.where.items() if where in DEFAULTS}
+            self.written.where |= {f"{KEY}[{i}].{key}": where for key, where in supplied.items()}
+        return kept
 
     # ---- rules
 

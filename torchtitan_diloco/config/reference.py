@@ -12,12 +12,13 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
-from torchtitan_diloco.config import edition
+from torchtitan_diloco.config import defaults
 from torchtitan_diloco.config.parsing.expansion import PATHS
 from torchtitan_diloco.config.schema import legacy
 from torchtitan_diloco.config.schema.catalog import bases
 from torchtitan_diloco.config.schema.fields import (
     Kind,
+    declared,
     get,
     is_array_of_tables,
     keys,
@@ -25,6 +26,7 @@ from torchtitan_diloco.config.schema.fields import (
     required,
     sections,
 )
+from torchtitan_diloco.config.schema.markers import Kept
 from torchtitan_diloco.config.schema.ranges import Range
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.config.validation.consistency import AGREED, LOCKSTEP, why_shared
@@ -52,14 +54,13 @@ A value comes from the first of these places that sets it:
 2. the island's own `[[islands]]` table
 3. the rest of the file
 4. the TorchTitan config function that `job.base` names
-5. the [edition](#edition-2)
-6. the default
+5. the [default](#defaults) that the run began with
+6. the default of the installed release
 
 TOML has no null. To unset an optional key that a later place in this list sets, write `"none"`.
 """
 
 ESSENTIALS = {
-    "job.edition": "Set it to 2 in a new run, for the [defaults that suit clusters](#edition-2).",
     "job.dump_folder": "Folder below which the run's checkpoints and logs are written.",
     "model.name": "Model family from TorchTitan.",
     "model.flavor": "Size of the model within its family.",
@@ -82,20 +83,22 @@ ESSENTIALS = {
     "islands": "One `[[islands]]` table per island, with its `id`, `site`, `nodes` and own settings.",
     "slurm.account": "Slurm account that the jobs charge.",
 }
-"""The keys at the top of the page, each with its purpose. Their defaults come from the schema."""
+"""The keys at the top of the page, each with its purpose."""
 
-_EDITION = """## Edition 2
+_DEFAULTS = """<a id="edition-2"></a>
 
-`edition = 2` under `[job]` replaces the defaults on this page with the values below. An edition never changes after its
-release, and leaves the model, the inner optimizer and the schedule alone. See also
-[Add the edition to a run](../guides/upgrading.md#add-the-edition-to-a-run).
+## Defaults
 
-The guides describe edition 2. A file without the key has edition 1, as do the quickstart and the other small recipes
-except `laptop_decoupled`. Edition 1 sends float32, takes a fixed outer step, overwrites the steps of the overlap, waits
-for the slowest island, and divides the data into fixed shards. It has one gateway, starts a run only with all islands,
-and has no checkpoints, milestones or held-out data by default. Its hub saves a fragment after every slot, which
-extrapolates to about 12 GB at 14B parameters in ten fragments. To get a single behavior of edition 2 in such a file, set
-its key from the table.
+A run stores the defaults that it began with, in its checkpoints and at its hub, and a site that has neither gets them when
+it joins. So a later release cannot change a run's mathematics or its data, or delete more of its files. This covers
+{kept}.
+All other defaults, such as the timeouts and those of `[semi_sync.guard]`, follow the installed release. `validate --all`
+shows where a run's default differs from the release's.
+
+- A [branch](../guides/long-runs.md#anneal-in-a-branch) inherits the defaults of its origin's model, inner optimizer and data.
+- A stored default lapses if an edit rules it out, as `semi_sync.outer.adaptive` does if you choose a method without it.
+
+The defaults in the table depend on other settings. The last row that applies counts.
 
 - *Merged* runs are those of `diloco`, `local_sgd` and `decoupled`. A condition must hold for every island in the file.
 - Your own config function decides all of `[checkpoint]`, `[validation]`, `[comm]` and `[activation_checkpoint]`, so turn
@@ -174,7 +177,7 @@ def page() -> str:
     """The whole page, in Markdown."""
     parts = [
         _introduction(),
-        _edition(),
+        _defaults(),
         _PATHS + ", ".join(f"`{key}`" for key in PATHS) + ".\n",
     ]
     for section, table in sections().items():
@@ -194,15 +197,25 @@ def page() -> str:
     return "\n".join(part.rstrip() + "\n" for part in parts)
 
 
-def _edition() -> str:
+def _defaults() -> str:
     def rows() -> Iterator[tuple[str, ...]]:
-        for row in edition.TABLE:
+        for row in defaults.TABLE[1:]:
             for place, (key, value) in enumerate(row.values.items()):
-                text = value.wording if isinstance(value, edition.Derived) else f"`{json.dumps(value)}`"
+                text = value.wording if isinstance(value, defaults.Derived) else _shown(value)
                 yield "" if place else row.wording, f"`{key}`", text
-        yield "With `prepare_from` in a source", "that source's `bos`", f'`"{edition.BOS}"`'
 
-    return _EDITION + markdown_table("Runs", "Key", "Value", rows=rows())
+    kept = [path for path in declared(Kept) if path in sections()]
+    names = [*(f"`[{path}]`" for path in kept), *(f"`{key}`" for key in declared(Kept) if key not in kept)]
+    table = markdown_table("Runs", "Key", "Default", rows=rows())
+    return _DEFAULTS.format(kept=f"{', '.join(names[:-1])} and {names[-1]}") + table
+
+
+def _default_of(key: str) -> str:
+    for_all = defaults.TABLE[0].values
+    if key in for_all:
+        return _shown(for_all[key])
+    otherwise = _shown(get(RunConfig(), key))
+    return f"[By the run](#defaults), else {otherwise}" if key in defaults.KEYS else otherwise
 
 
 def _introduction() -> str:
@@ -210,7 +223,7 @@ def _introduction() -> str:
         for key, purpose in ESSENTIALS.items():
             is_array = is_array_of_tables(key)
             anchor = (key if is_array else key.rpartition(".")[0]).replace(".", "")
-            yield f"[`{key}`](#{anchor})", "none" if is_array else _shown(get(RunConfig(), key)), purpose
+            yield f"[`{key}`](#{anchor})", "none" if is_array else _default_of(key), purpose
 
     names = list(kinds(RunConfig))
     own = ", ".join(f"`{name}`" for name in names[names.index("data") :])  # TorchTitan's come first
@@ -227,7 +240,7 @@ def _rows(section: str, table: type) -> Iterator[tuple[str, ...]]:
     for name, kind in kinds(table).items():
         key = f"{section}.{name}"
         if kind.base != "table" and not is_array_of_tables(key):
-            default = _shown(get(RunConfig(), key))
+            default = _default_of(key)
             yield f"`{name}`", _type(kind, RANGES.get(key)), default, field_docs(table)[name]
 
 

@@ -4,19 +4,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT, ConfigError
+from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.defaults import RunDefaults
 
 
 def written_keys(origins: Mapping[str, str]) -> frozenset[str]:
     """Return the keys whose origin is the file or the command line."""
     return frozenset(
-        key
-        for key, origin in origins.items()
-        if origin not in (DEFAULT, edition.ORIGIN) and not origin.startswith("base ")
+        key for key, origin in origins.items() if origin not in DEFAULTS and not origin.startswith("base ")
     )
 
 
@@ -27,7 +25,7 @@ class Resolved:
     config: RunConfig
     """The selected island's configuration, or the run's if none of the [[islands]] is selected."""
     origins: dict[str, str]
-    """Dotted key -> "default", "edition 2", "base NAME", "FILE:LINE" or "command line"; for every key."""
+    """Dotted key -> one of `DEFAULTS`, "base NAME", "FILE:LINE" or "command line"; for every key."""
     path: Path
     """The file as given."""
     notes: list[str]
@@ -38,20 +36,19 @@ class Resolved:
     """Each path that was expanded -> its written form."""
     weights_at: tuple[int, ...] = ()
     """The islands that begin with pretrained weights, which the selected island's configuration alone does not show."""
+    defaults: RunDefaults = field(default_factory=RunDefaults)
+    """The defaults that the run keeps, whether or not the file overrides them."""
+    overrides: tuple[str, ...] = ()
+    """The command line's words, with which the file can be loaded again."""
 
     @property
     def written(self) -> frozenset[str]:
         """The keys that the user set, as opposed to defaults and values from job.base."""
         return written_keys(self.origins)
 
-    @property
-    def from_edition(self) -> frozenset[str]:
-        """The keys whose values come from job.edition."""
-        return frozenset(key for key, origin in self.origins.items() if origin == edition.ORIGIN)
-
     def with_model(self) -> "Resolved":
         """Return self. Raises ConfigError if no model was chosen explicitly."""
-        named = (self.origins[key] != DEFAULT for key in ("model.name", "model.flavor"))
+        named = (self.origins[key] not in DEFAULTS for key in ("model.name", "model.flavor"))
         if not self.config.job.base and not any(named):
             raise ConfigError(
                 [

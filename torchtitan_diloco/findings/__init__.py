@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import get_args
 
-from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.validation.errors import ConfigError
 from torchtitan_diloco.errors import Finding, Severity, UserError
@@ -38,7 +37,6 @@ class Purpose:
 _FATAL_ANYWHERE = (
     checks.tensors,
     checks.raw_sources,
-    checks.added_edition,
     checks.initial_weights,
     checks.own_code,
 )
@@ -54,7 +52,7 @@ _BEFORE_A_JOB = (
 VALIDATE = Purpose(stops_at=checks.ALL, may_import_torch=True, may_connect=True)
 RUN = Purpose(
     stops_at=(*_FATAL_ANYWHERE, checks.software, checks.corpora, checks.callbacks),
-    skips=(checks.sites, checks.added_edition, *_BEFORE_A_JOB),
+    skips=(checks.sites, *_BEFORE_A_JOB),
 )
 PLAN = Purpose(skips=(*_BEFORE_A_JOB, checks.placeholders, checks.estimates))
 HUB_HOST = Purpose(skips=(*_BEFORE_A_JOB, checks.callbacks, checks.milestone_command))
@@ -124,16 +122,7 @@ def check(
                     severity="note",
                 )
             )
-    shown = _without_replaced_notes(found, resolved)
-    return list(dict.fromkeys(sorted(shown, key=lambda finding: get_args(Severity).index(finding.severity))))
-
-
-def _without_replaced_notes(found: list[Finding], resolved: Resolved) -> list[Finding]:
-    """Leave out the notes on single defaults if a note advises the edition, which changes them all."""
-    if not any(each.key == edition.KEY and each.severity == "note" for each in found):
-        return found
-    defaults = edition.KEYS - resolved.written
-    return [each for each in found if each.severity != "note" or each.key not in defaults]
+    return list(dict.fromkeys(sorted(found, key=lambda finding: get_args(Severity).index(finding.severity))))
 
 
 def _apply(one: Check, subject: Subject, purpose: Purpose) -> Iterator[Finding]:

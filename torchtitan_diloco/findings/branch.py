@@ -68,7 +68,7 @@ def _is_unchanged(config: RunConfig, point: BranchPoint) -> bool:
 
 
 def _tokenizer_identity(config: RunConfig) -> Mapping[str, Any]:
-    from torchtitan_diloco.data.reading.chat import chat_encoding, chat_file
+    from torchtitan_diloco.data.reading.chat import chat_file
     from torchtitan_diloco.export.trained import tokenizer_of
 
     if own_tokenizer(config):
@@ -77,7 +77,7 @@ def _tokenizer_identity(config: RunConfig) -> Mapping[str, Any]:
     if config.data.sources or chat_file(config.training) is None:
         found.pop("tokenizer.chat_template", None)
     else:
-        found["training.chat_encoding"] = chat_encoding(config)
+        found["training.chat_encoding"] = config.training.chat_encoding
     return found
 
 

@@ -4,12 +4,10 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from urllib.parse import urlsplit
 
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.milestone_command import SETTING
 from torchtitan_diloco.checkpoint.publishers import runs_at_island
-from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.folders import LAUNCH_RECORD, island_folder, run_folder
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island, island_configs
@@ -36,8 +34,6 @@ from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
 from torchtitan_diloco.hub.storage.ownership import folder_of
-from torchtitan_diloco.island.edition_change import hub_settings, require_stored_settings
-from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.reachability import ADDRESS_FILE, NO_SPOOL_FOLDER, moved_address, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
@@ -83,35 +79,6 @@ def settings(run: Subject) -> Iterator[str]:
     yield from (Finding.of(note, "note") for note in run.resolved.notes if note not in of_run)
     for view in run.views:
         yield from setting_notes(view, origins)
-
-
-def missing_edition(run: Subject) -> Iterator[str]:
-    """Advise the latest edition for a run on clusters that has not begun."""
-    config = run.config
-    sync = config.semi_sync
-    if edition.KEY in run.resolved.written or sync.num_islands == 1 or not sync.traits.shared_anchor:
-        return
-    from torchtitan_diloco.data.reading.run_sources import is_new  # slow: imports NumPy
-
-    hosts = [urlsplit(url).hostname for url in (*config.transport.urls, config.lighthouse.address)]
-    is_remote = any(host and not is_loopback(host) for host in hosts)
-    if (is_queued(config) or is_remote) and is_new(config) and not hub_settings(config):
-        yield Finding(
-            f"{edition.KEY} is not set, so the oldest defaults apply, by which a run starts only if the sites leave "
-            "their queues together, and evicts a site after five silent seconds",
-            f"if no site has trained yet, write edition = {edition.LATEST} under [job] "
-            "(docs/reference/config.md#edition-2), and otherwise edition = 1",
-            severity="note",
-        )
-
-
-def added_edition(run: Subject) -> Iterable[str]:
-    """Check each island's stored run, also against the sources in its own table."""
-    prefixes = {table.id: f"islands[{i}]." for i, table in enumerate(run.config.islands)}
-    for view in run.views:
-        own = {key.removeprefix(prefixes.get(view.island.id, "")) for key in run.resolved.from_edition}
-        require_stored_settings(view, own)
-    return ()
 
 
 def stored_run(run: Subject) -> Iterator[str]:
@@ -297,8 +264,6 @@ def _errors(messages: Iterable[str]) -> Iterator[Finding]:
 
 
 ALL: tuple[Check, ...] = (
-    missing_edition,
-    added_edition,
     settings,
     sites,
     placeholders,

@@ -5,7 +5,6 @@ changed their settings since. What cannot be read or reached here is left to the
 """
 
 import json
-import os
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -29,7 +28,6 @@ from torchtitan_diloco.config.validation.consistency import (
     corpus_agreement,
     must_agree,
 )
-from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.held_out import split
@@ -45,9 +43,9 @@ from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.amended_settings import Amended
+from torchtitan_diloco.findings.hub_defaults import can_ask
 from torchtitan_diloco.findings.model import blank_model
 from torchtitan_diloco.hub.storage.ownership import REQUESTS, folder_of
-from torchtitan_diloco.island.edition_change import hub_state
 from torchtitan_diloco.island.resume_rules import (
     LoopLayout,
     require_same_corpora,
@@ -65,6 +63,7 @@ from torchtitan_diloco.outer.amendments import TOKENS, Amendment, amended, diffe
 from torchtitan_diloco.outer.compared import MANIFEST
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.leases import ELASTIC
+from torchtitan_diloco.store.hub_terms import stored_manifest
 
 COUNT = "semi_sync.num_islands"
 GUIDE = "docs/guides/changes.md"
@@ -78,6 +77,11 @@ Described = Mapping[str, Any]
 """The JSON of a hub's state, or of a checkpoint's outer state."""
 Requests = dict[str, dict[str, Any]]
 """The changes that each requested amendment makes, by its id."""
+
+
+def hub_state(config: RunConfig) -> dict[str, Any]:
+    """Return the manifest of the state of the run's hub; nothing if that is not on this machine."""
+    return stored_manifest(folder_of(config)) if config.transport.traits.uses_hub else {}
 
 
 def counts_tables(resolved: Resolved) -> bool:
@@ -110,7 +114,7 @@ def run_findings(
     except Absent:  # the branch point may be only at the sites
         return
     hub = hub_state(config)
-    if not hub and may_connect and _can_ask(config):
+    if not hub and may_connect and can_ask(config):
         try:
             hub = fetch_terms(config)
         except ConnectionError as error:
@@ -188,14 +192,6 @@ def _marked_requests(config: RunConfig) -> Requests:
     marks = marks_of_run(MarkKeeper(run_folder(config)).load(), config.job.name)
     requests = requests_at(marks, max((mark.generation for mark in marks), default=0))
     return {name: {key: each[key] for key in each.keys() - {TOKENS}} for name, each in requests.items()}
-
-
-def _can_ask(config: RunConfig) -> bool:
-    transport = config.transport
-    has_address = transport.urls and all(
-        each.key != "transport.urls" for each in placeholder_warnings(config)
-    )
-    return bool(transport.traits.hub_http and has_address and os.path.isfile(transport.token_file))
 
 
 def _corpora(config: RunConfig) -> Identities:

@@ -6,12 +6,11 @@ import logging
 import socket
 from collections.abc import Iterable
 
-from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
-from torchtitan_diloco.data.reading.chat import EARLIER, Conversations, chat_encoding, chat_files
+from torchtitan_diloco.data.reading.chat import EARLIER, Conversations, chat_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.auth_tokens import require_files
 from torchtitan_diloco.net.reachability import needs_hub
@@ -80,11 +79,7 @@ def require_torchft() -> None:
 
 def require_chat_files(config: RunConfig) -> None:
     """Check an island's files of conversations, and warn about those that are too long. Raises UserError."""
-    if chat_encoding(config) == EARLIER:  # the islands check, since --fresh may replace the run that has it
-        logger.warning(
-            "the run in %s encodes conversations as before 0.4.0, and keeps doing so if it is continued",
-            run_folder(config),
-        )
+    if config.training.chat_encoding == EARLIER:  # that encoding needs TorchTitan, so the islands check
         return
     for file in chat_files(config):
         tokenizer = open_tokenizer(tokenizer_folder(config.model.hf_assets_path))

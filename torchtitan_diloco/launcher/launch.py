@@ -17,7 +17,7 @@ from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.command_progress import failure_in, forget_command
 from torchtitan_diloco.checkpoint.milestone_command import LOG, SETTING, following
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
-from torchtitan_diloco.config.load import Resolved, to_toml
+from torchtitan_diloco.config.load import Resolved, load_again, to_toml
 from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
@@ -56,6 +56,7 @@ from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.rollback_requests import has_pending_request, requested_rollbacks
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.slots import own_steps
 from torchtitan_diloco.process import adopt_orphans
 from torchtitan_diloco.user_command import require_program
@@ -78,6 +79,17 @@ class Request:
     """Keys that the user did not set."""
     resolved: Resolved | None = field(default=None, compare=False, repr=False)
     """The loaded file that ``config`` comes from."""
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether ``config`` has the defaults of a stored run."""
+        return self.resolved is not None and self.resolved.defaults.source is Source.RUN
+
+    def as_new_run(self) -> "Request":
+        """Return the request with the defaults of a new run. Raises ConfigError."""
+        assert self.resolved is not None
+        resolved = load_again(self.resolved, RunDefaults())
+        return replace(self, config=resolved.config, resolved=resolved)
 
     def check(self, purpose: findings.Purpose) -> list[Finding]:
         """Return the findings about ``config``, which a program may have changed, or built without a file."""
@@ -177,8 +189,11 @@ def launch(request: Request, edges: Dependencies) -> int:
         meeting.check()
     folder = RunFolder(Path(config.job.dump_folder) / config.job.name)
     try:
-        from_edition = request.resolved.from_edition if request.resolved else ()
-        decision = decide(folder, config, fresh=request.fresh, from_edition=from_edition)
+        unstored = () if request.has_begun else request.defaulted
+        decision = decide(folder, config, fresh=request.fresh, unstored=unstored)
+        if decision.plan is not Plan.CONTINUE and request.has_begun and not _has_own_hub(config):
+            request = request.as_new_run()
+            config = request.config
         with stop.interrupting():
             data = edges.prepare(config, request.ranks)
         if decision.plan is Plan.CONTINUE and decision.earlier is not None:
@@ -195,6 +210,11 @@ def launch(request: Request, edges: Dependencies) -> int:
     finally:
         sweep(spared=callers_children)
         folder.close()
+
+
+def _has_own_hub(config: RunConfig) -> bool:
+    """Return whether the user runs the hub, which knows the run by its name whatever the run folder holds."""
+    return config.transport.traits.uses_hub and bool(config.transport.urls)
 
 
 def _prepare_folder(

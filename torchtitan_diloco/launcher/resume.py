@@ -5,12 +5,13 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
+from torchtitan_diloco.config.defaults import KEPT_KEYS, KEYS
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import agreement, load_config
+from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.edition_change import require_earlier_settings
 from torchtitan_diloco.launcher.folder import CONFIG, RUN, DataIdentity, PreviousRun, RunFolder
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.outer.amendments import differences
@@ -33,13 +34,11 @@ class Decision:
     earlier: PreviousRun | None = None
 
 
-def decide(
-    folder: RunFolder, config: RunConfig, *, fresh: bool, from_edition: Collection[str] = ()
-) -> Decision:
+def decide(folder: RunFolder, config: RunConfig, *, fresh: bool, unstored: Collection[str] = ()) -> Decision:
     """Compare the folder's contents with the requested run, without modifying anything.
 
     Args:
-        from_edition: See `Resolved.from_edition`.
+        unstored: The keys that have this release's defaults, because no checkpoint or hub has the run's.
 
     Raises:
         UserError: The previous run is unfinished or is being extended, and its settings are incompatible. Or it would be
@@ -81,7 +80,9 @@ def decide(
         _require_outside(folder, config)
         return Decision(Plan.ASIDE, f"{folder.path} holds a run that is done at {end}", earlier)
     holds = f"{folder.path} holds {'an unfinished' if unfinished else 'a finished'} run"
-    require_earlier_settings(config, from_edition, before)
+    if any(get(before, key) != get(config, key) for key in KEYS.intersection(KEPT_KEYS, unstored)):
+        _require_outside(folder, config)
+        return Decision(Plan.ASIDE, f"{holds} with other defaults, which has saved nothing", earlier)
     _require_agreement(
         before, config, holds, earlier.amended | {"transport.streams", "semi_sync.num_islands"}
     )

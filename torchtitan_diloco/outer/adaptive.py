@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 SETTING = "semi_sync.outer.adaptive"
-DEFAULTS = {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.3}
 FULL_SUM = 2.0
 """Up to this effective number of islands, the deltas add up in full. Beyond it, the step grows with its square root."""
 FADE_SETTING = "semi_sync.outer.fade_ratio"

@@ -6,7 +6,6 @@ Each step reads and changes a `Draft`. To write more of a file, add a field to `
 import shlex
 from pathlib import Path
 
-from torchtitan_diloco.config import edition
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.starting.draft import Draft
 from torchtitan_diloco.starting.inputs import OF_CLUSTERS, Inputs
@@ -44,7 +43,6 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
         )
     from torchtitan_diloco.starting import length, memory, model, text, tokenizer  # slow: imports Arrow
 
-    _use_latest_edition(draft)
     sample = text.read_sample(draft, inputs.text, inputs.text_key, inputs.format)
     weights = None if inputs.model is None else model.use_pretrained(draft, inputs.model)
     with tokenizer.chosen(draft, sample, inputs.tokenizer, weights) as folder:
@@ -58,11 +56,3 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
         "job.description", f"{inputs.model or 'A small Llama 3'} on {inputs.text}, from the recipe {name}"
     )
     return draft
-
-
-def _use_latest_edition(draft: Draft) -> None:
-    """Give a new run today's defaults, but keep the kind of outer step for which its recipe was tuned."""
-    if draft.get("semi_sync.outer.lr") and not draft.get(edition.KEY):
-        adaptive = "semi_sync.outer.adaptive"
-        draft.put(adaptive, draft.get(adaptive, False), "the recipe's lr and momentum were tuned for this")
-    draft.put(edition.KEY, edition.LATEST, "today's defaults; `validate --all` lists them")

@@ -1,20 +1,14 @@
 """TorchTitan's loader interface over a held-out set."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
-from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.data.auditing.ledger import LEDGER, Ledger, has_joined
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches
-from torchtitan_diloco.data.reading.run_sources import Placement, ledger_placement
 from torchtitan_diloco.data.reading.samples import Samples
-from torchtitan_diloco.outer.identity import HELD_OUT_FROM
 from torchtitan_diloco.titan.api import BaseDataLoader
 from torchtitan_diloco.titan.dataloader import as_batch
 from torchtitan_diloco.titan.even_batches import Batch, pad_rows
@@ -61,40 +55,3 @@ class HeldOutLoader(BaseDataLoader):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Ignore the state: every pass starts at the beginning."""
-
-
-def keep_held_out_samples(config: Any) -> None:
-    """Let a trainer's configuration follow the run in its dump folder, which a flag may have set after the TOML was read."""
-    if not getattr(config.dataloader, "held_out", 0):
-        return
-    _place(config, ledger_placement([Path(config.dump_folder)]) or config.dataloader.held_out_from)
-
-
-def with_other_placement(config: Any) -> Any:
-    """Return a copy of a trainer's configuration that holds out the other samples, or None if the island has to keep its own.
-
-    An island that has never joined cannot tell from its disk that its run began before 0.6.0, and holds out the "end".
-    """
-    if not getattr(config.dataloader, "held_out", 0) or has_joined(Path(config.dump_folder)):
-        return None
-    other = deepcopy(config)  # a trainer changes its configuration
-    _place(other, "end" if config.dataloader.held_out_from == "blocks" else "blocks")
-    return other
-
-
-def record_placement(config: Any) -> None:
-    """Replace the ledger of an island that has never joined. Later jobs take the placement from its first line."""
-    folder = Path(config.dump_folder)
-    loader = config.dataloader
-    (folder / LEDGER).write_bytes(b"")
-    with closing(Ledger(folder, config.island.id)) as ledger:
-        ledger.begin({"seed": loader.seed, "sources": {}, "held_out_from": loader.held_out_from}, {})
-
-
-def _place(config: Any, placement: Placement) -> None:
-    config.dataloader.held_out_from = placement
-    config.recorded_settings["data"]["held_out_from"] = placement
-    if HELD_OUT_FROM in config.agreement:
-        config.agreement[HELD_OUT_FROM] = placement
-    if isinstance(getattr(config.validator, "dataloader", None), HeldOutLoader.Config):
-        config.validator.dataloader.data.placement = placement

@@ -17,7 +17,6 @@ from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.island import frozen
-from torchtitan_diloco.island.buffer_rule import stored_rule
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
@@ -125,8 +124,7 @@ def _averaged_buffers(trainer: Trainer, group: IslandGroup) -> list[str]:
     if not names:
         return []
     config = trainer.config
-    stored = stored_rule(config) if group.rank == 0 else None
-    if _buffer_rule(config, group.broadcast(stored)) == buffers.AVERAGE:
+    if _averages_buffers(config):
         return names
     if group.rank == 0:
         logger.warning(
@@ -138,16 +136,13 @@ def _averaged_buffers(trainer: Trainer, group: IslandGroup) -> list[str]:
     return []
 
 
-def _buffer_rule(config: IslandTrainerConfig, stored: buffers.Rule | None) -> buffers.Rule:
-    """Resolve ``island.buffers``, given the rule of the island's checkpoints. Raises UserError."""
+def _averages_buffers(config: IslandTrainerConfig) -> bool:
     sync = config.semi_sync
     if not sync.traits.shared_anchor:  # such a method computes its own deltas
-        return buffers.OUTER_STEP
-    if config.island.buffers != "auto":
-        return config.island.buffers
-    if (tape := sync.decoupled.replay) and not has_averaged_buffers(tape, config.island.id):
-        return buffers.OUTER_STEP
-    return stored or buffers.AVERAGE
+        return False
+    if tape := sync.decoupled.replay:
+        return has_averaged_buffers(tape, config.island.id)
+    return config.island.buffers != buffers.OUTER_STEP
 
 
 def early_download(transport: TransportConfig, method: OuterLoop) -> EarlyDownload | None:

@@ -17,7 +17,7 @@ def hyperparameter_values(name: str, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def validator_values(validator: Any) -> dict[str, Any]:
-    """Return the value that keeps an edition from sampling the data of a validator that reads its own."""
+    """Return the value that keeps a default from sampling the data of a validator that reads its own."""
     has_own_data = validator and is_own(validator) and reads_own_data(validator)
     return {"validation.sequences": 0} if has_own_data else {}
 

@@ -8,6 +8,7 @@ from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.config.schema.gossip import GossipConfig
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.config.schema.markers import (
+    KEPT,
     OF_THE_RUN,
     OF_THE_TABLE,
     ONE_LIGHTHOUSE,
@@ -50,7 +51,7 @@ from torchtitan_diloco.outer.stretch import MAX_STRETCH
 InputFormat = Literal[
     "auto", "file", "text", "lines", "jsonl", "json", "csv", "tsv", "tsv-unquoted", "parquet", "arrow"
 ]
-Bos = Literal["always", "tokenizer"]
+Bos = Literal["auto", "always", "tokenizer"]
 
 
 @dataclass(kw_only=True, slots=True)
@@ -61,19 +62,20 @@ class DataSource:
     """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or Megatron, datatrove or OLMo token files: one file,
     a folder or a glob pattern (docs/guides/data.md#use-tokenized-files). With `prepare_from`, an ending such as
     ".auto-00000000" follows the tokenizer, `training.seq_len` and this table, so that a change gets its own corpus."""
-    weight: Annotated[float, AT_LEAST_0] = 1.0
+    weight: Annotated[float, AT_LEAST_0, KEPT] = 1.0
     """Share of the samples, relative to the other sources, whatever their sizes; 0 disables the source."""
     prepare_from: str = ""
     """Text, JSONL or Parquet file, Hugging Face datasets folder or "bundled:kjv", prepared into `path` on first use; "" =
     `path` must exist."""
-    text_key: str = "text"
+    text_key: Annotated[str, KEPT] = "text"
     """The JSON key or table column of `prepare_from` that holds the text."""
-    format: InputFormat = "auto"
+    format: Annotated[InputFormat, KEPT] = "auto"
     """Format of `prepare_from` (docs/reference/data.md#corpus-inputs). With "file", each text file is one document. "auto"
     detects the format, and ends a text's documents at blank lines."""
-    bos: Bos = "always"
+    bos: Annotated[Bos, KEPT] = "auto"
     """Whether the documents of `prepare_from` begin with the BOS token that the tokenizer names "always", or only if the
-    "tokenizer" adds it to a prompt too. Use "tokenizer" in new runs, so that an export keeps the original tokenizer."""
+    "tokenizer" adds it to a prompt too. With "tokenizer", an export keeps the original tokenizer. "auto" prepares a
+    corpus in that way, and accepts an existing one that was prepared otherwise."""
     present: Annotated[str, SHARD_RANGES] = ""
     """Shards this island may read, for instance "0-31,40"; "" = all. A shard is deferred until an island has it. The site
     still stores the whole corpus; see `share` for a smaller copy."""
@@ -108,9 +110,8 @@ class DataConfig:
     told the island (docs/guides/own-code.md#split-your-loaders-data)."""
     held_out: Annotated[float, BELOW_1, Agreed("no island may train on the held-out data")] = 0.0
     """Share of each source that is never trained on. [validation] and `eval` measure the loss on it."""
-    held_out_from: Annotated[Literal["auto", "blocks", "end"], RunWide(OF_THE_RUN)] = "auto"
-    """Where that share is: in evenly spaced "blocks", or at the source's "end". "auto" = as in the run's checkpoints or the
-    origin of a branch, and "blocks" in a new run. Must come out equal on all islands."""
+    held_out_from: Annotated[Literal["auto", "blocks", "end"], RunWide(OF_THE_RUN)] = "blocks"
+    """Where that share is: in evenly spaced "blocks", or at the source's "end". "auto" = the default."""
     sources: list[DataSource] = field(default_factory=list)
     """Corpora to train on; none = TorchTitan's own loader with training.dataset."""
 
@@ -144,15 +145,15 @@ class IslandConfig:
     gateways: Annotated[Literal["per_node"] | int, GATEWAYS] = 1
     """Number of ranks that divide the outer loop's memory, encoding, transfers and checkpoint files among them; "per_node" =
     one on each node (docs/guides/large-models.md#gateways)."""
-    rewarm_steps: Annotated[int | None, AT_LEAST_0] = None
+    rewarm_steps: Annotated[int | None, AT_LEAST_0, KEPT] = None
     """Steps of linear learning-rate warm-up when the island continues a run without optimizer state, as after joining
     without a checkpoint; 0 = none; absent = 20 with a hub, after a rollback or from a milestone, otherwise 0."""
-    exchange_frozen: Annotated[bool, RunWide(ONE_MODEL)] = False
+    exchange_frozen: Annotated[bool, KEPT, RunWide(ONE_MODEL)] = False
     """Exchange frozen parameters too, for islands that start with different weights. Must be equal on all islands. It is
     turned on automatically for a checkpoint whose run exchanged frozen parameters."""
-    buffers: Annotated[Literal["auto", "average", "outer_step"], RunWide(OF_THE_RUN)] = "auto"
+    buffers: Annotated[Literal["auto", "average", "outer_step"], KEPT, RunWide(OF_THE_RUN)] = "average"
     """Rule for the model's persistent float buffers: "average" them, or give them the "outer_step" of the parameters.
-    "auto" averages them in a new run, and keeps the rule of a run that has begun (docs/guides/outer-step.md#buffers)."""
+    "auto" = the default (docs/guides/outer-step.md#buffers)."""
     stuck_after_s: Annotated[float, AT_LEAST_0] = 300.0
     """Seconds without an inner step before the island records where it is stuck and exits for a restart. Extended for slow
     steps; suspended while waiting for peers, saving or validating. 0 = never."""

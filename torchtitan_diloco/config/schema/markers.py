@@ -33,12 +33,21 @@ class PerIsland:
 
 
 @dataclass(frozen=True, slots=True)
+class Kept:
+    """A run keeps the default that it began with, because the key decides its mathematics or its data, or deletes files.
+
+    A section within it that is ``PerIsland`` follows the release.
+    """
+
+
+@dataclass(frozen=True, slots=True)
 class OfRule:
     """Only the merge rule of this name reads the key, from the ``MergeContext`` field of the same name."""
 
     name: str
 
 
+KEPT = Kept()
 PER_ISLAND = PerIsland()
 
 ONE_MODEL = "islands exchange the parameters of one model"

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Annotated
 
+from torchtitan_diloco.config.schema.markers import KEPT
 from torchtitan_diloco.config.schema.ranges import AT_LEAST_0, SECONDS, at_least
 
 
@@ -14,7 +15,7 @@ class MilestonesConfig:
     """Steps of the run between two milestones; 0 = none. The hub keeps its first state at or after each multiple of the
     interval. An island keeps the global state from its first checkpoint at or after that step. Both keep the final state,
     and the hub does so even with 0."""
-    keep: Annotated[int, at_least(2, 0)] = 6
+    keep: Annotated[int, at_least(2, 0), KEPT] = 6
     """Number of milestones kept; older ones are spaced further apart. 0 = all."""
     command: list[str] = field(default_factory=list)
     """Program and arguments, run without a shell for each new milestone, with `DILOCO_MILESTONE_PATH` and

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from torchtitan_diloco.config.schema.markers import Agreed
+from torchtitan_diloco.config.schema.markers import KEPT, Agreed
 from torchtitan_diloco.config.schema.ranges import (
     AT_LEAST_0,
     AT_LEAST_1,
@@ -90,7 +90,7 @@ class ValidationConfig:
 class DebugConfig:
     """[debug]"""
 
-    seed: Annotated[int | None, AT_LEAST_0, Agreed("islands begin with the same weights")] = None
+    seed: Annotated[int | None, AT_LEAST_0, KEPT, Agreed("islands begin with the same weights")] = None
     """Seed of the initial weights and of every random choice; absent = drawn by each island."""
     deterministic: bool = False
     """Deterministic kernels only."""
@@ -104,7 +104,7 @@ class DebugConfig:
     """Check sharding types at run time; new in TorchTitan 0.3."""
     enable_structured_logging: bool = True
     """TorchTitan's own trace files; new in TorchTitan 0.3."""
-    structured_logs_mb: Annotated[int, AT_LEAST_0] = 16
+    structured_logs_mb: Annotated[int, AT_LEAST_0, KEPT] = 16
     """MiB of TorchTitan's trace files that each rank keeps, deleting the oldest; 0 = all. Not in TorchTitan 0.2.2."""
     pace_step_seconds: Annotated[float, between(0, LONGEST_S)] = 0.0
     """Stretch every inner step to this many seconds of wall time by sleeping; 0 = off. Not in TorchTitan 0.2.2."""

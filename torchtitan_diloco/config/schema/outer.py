@@ -33,10 +33,9 @@ class OuterConfig:
     nesterov: bool = True
     """Use Nesterov momentum ("sgd" only)."""
     adaptive: bool = False
-    """Fit the step to each slot's contributors. `lr` and `momentum` are then a lone island's, by default 0.8 and 0.3
-    without an edition."""
+    """Fit the step to each slot's contributors. `lr` and `momentum` are then a lone island's."""
     fade_ratio: Annotated[float, POSITIVE_SHARE] = FADE
-    """With `adaptive`, the last share of the run, over which the momentum falls to zero. Edition 2 has 0.5."""
+    """With `adaptive`, the last share of the run, over which the momentum falls to zero."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """How the outer learning rate falls over the run, from `lr` at its first slot to min_lr_factor times `lr` at its last."""
     min_lr_factor: Annotated[float, POSITIVE_SHARE] = 0.1

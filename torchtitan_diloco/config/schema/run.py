@@ -19,6 +19,7 @@ from torchtitan_diloco.config.schema.diloco import (
 )
 from torchtitan_diloco.config.schema.legacy import HARMLESS, RETIRED
 from torchtitan_diloco.config.schema.markers import (
+    KEPT,
     OF_THE_RUN,
     SAME_SHARDS,
     SAME_UPDATE,
@@ -91,10 +92,12 @@ class RunConfig:
     """The configuration of a run. TorchTitan's sections first, then ours."""
 
     job: JobConfig = field(default_factory=JobConfig)
-    model: ModelConfig = field(default_factory=ModelConfig)
-    training: TrainingConfig = field(default_factory=TrainingConfig)
-    optimizer: Annotated[OptimizerConfig, Lockstep(SAME_UPDATE)] = field(default_factory=OptimizerConfig)
-    lr_scheduler: Annotated[LRSchedulerConfig, Lockstep(SAME_UPDATE)] = field(
+    model: Annotated[ModelConfig, KEPT] = field(default_factory=ModelConfig)
+    training: Annotated[TrainingConfig, KEPT] = field(default_factory=TrainingConfig)
+    optimizer: Annotated[OptimizerConfig, KEPT, Lockstep(SAME_UPDATE)] = field(
+        default_factory=OptimizerConfig
+    )
+    lr_scheduler: Annotated[LRSchedulerConfig, KEPT, Lockstep(SAME_UPDATE)] = field(
         default_factory=LRSchedulerConfig
     )
     parallelism: Annotated[ParallelismConfig, Lockstep(SAME_SHARDS)] = field(
@@ -103,19 +106,20 @@ class RunConfig:
     activation_checkpoint: ActivationCheckpointConfig = field(default_factory=ActivationCheckpointConfig)
     compile: CompileConfig = field(default_factory=CompileConfig)
     comm: CommConfig = field(default_factory=CommConfig)
-    quantize: QuantizeConfig = field(default_factory=QuantizeConfig)
+    quantize: Annotated[QuantizeConfig, KEPT] = field(default_factory=QuantizeConfig)
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     profiling: ProfilingConfig = field(default_factory=ProfilingConfig)
     validation: ValidationConfig = field(default_factory=ValidationConfig)
     debug: DebugConfig = field(default_factory=DebugConfig)
-    loss: LossConfig = field(default_factory=LossConfig)
-    data: DataConfig = field(default_factory=DataConfig)
+    loss: Annotated[LossConfig, KEPT] = field(default_factory=LossConfig)
+    data: Annotated[DataConfig, KEPT] = field(default_factory=DataConfig)
     island: IslandConfig = field(default_factory=IslandConfig)
     lighthouse: LighthouseConfig = field(default_factory=LighthouseConfig)
     transport: TransportConfig = field(default_factory=TransportConfig)
     semi_sync: Annotated[
         SemiSyncConfig,
+        KEPT,
         Agreed("islands must agree on what is sent when and on how it is merged (all but `guard`)"),
     ] = field(default_factory=SemiSyncConfig)
     hub: HubConfig = field(default_factory=HubConfig)

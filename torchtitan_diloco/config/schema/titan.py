@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Literal, NewType
 
 from torchtitan_diloco.config.schema.markers import (
+    KEPT,
     OF_THE_RUN,
     ONE_MODEL,
     SAME_SHARDS,
@@ -39,9 +40,9 @@ from torchtitan_diloco.config.schema.ranges import (
 class JobConfig:
     """[job]"""
 
-    edition: Annotated[int, EDITION, RunWide(OF_THE_RUN)] = 1
-    """The set of defaults. Use 2 in a new run (docs/reference/config.md#edition-2); 1 = each key's own default. Not in
-    TorchTitan 0.2.2."""
+    edition: Annotated[int, EDITION, RunWide(OF_THE_RUN)] = 2
+    """Leave this out. With 1, a new run begins with the defaults that a file without this key had before release 1.0
+    (docs/guides/upgrading.md#changed-defaults). Not in TorchTitan 0.2.2."""
     base: Annotated[str, RunWide(ONE_MODEL)] = ""
     """TorchTitan config function to start from, for instance "llama3.llama3_8b", or "my_module:my_function" for your own. It
     supplies the settings that the file leaves out; "" = none. Not in TorchTitan 0.2.2."""
@@ -69,9 +70,9 @@ class ModelConfig:
     flavor: Annotated[str, NOT_EMPTY, Agreed(ONE_MODEL)] = "debugmodel"
     """Flavor in that model's registry. TorchTitan 0.2's suffixes `_flex_attn`, `_flex`, `_varlen_attn`, `_varlen` still
     work."""
-    flavor_version: Annotated[Literal["auto", "0.3", "installed"], RunWide(ONE_MODEL)] = "auto"
+    flavor_version: Annotated[Literal["auto", "0.3", "installed"], RunWide(ONE_MODEL)] = "0.3"
     """On TorchTitan 0.4 and later, whose definition of a flavor your own job.base gets: that of "0.3", or that of the
-    "installed" version. "auto" = as in the island's checkpoint, and "installed" without one. Other runs always have 0.3's."""
+    "installed" version. Other runs always have 0.3's. "auto" = the default."""
     hf_assets_path: Annotated[str, NOT_EMPTY] = "bundled:bpe2048"
     """Folder with tokenizer.json (and weights, for an initial load). "bundled:bpe2048" = the shipped
     2,048-entry BPE, which fits `debugmodel`; TorchTitan 0.2.2's default pointed into its own test assets."""
@@ -150,9 +151,11 @@ class TrainingConfig:
     """Data set of TorchTitan's own loader, used without [[data.sources]]; "chat" = the conversations in dataset_path."""
     dataset_path: str | None = None
     """Local path of the data set."""
-    chat_encoding: Annotated[Literal["auto", "transformers", "torchtitan"], RunWide(OF_THE_RUN)] = "auto"
-    """How conversations become tokens: "transformers" = as in `apply_chat_template`; "torchtitan" = as before
-    torchtitan-diloco 0.4.0; "auto" = as in the island's checkpoint, and "transformers" without a checkpoint."""
+    chat_encoding: Annotated[Literal["auto", "transformers", "torchtitan"], RunWide(OF_THE_RUN)] = (
+        "transformers"
+    )
+    """How conversations become tokens: "transformers" = as in `apply_chat_template`; "torchtitan" = single turns
+    after a BOS token; "auto" = the default."""
     local_batch_size: Annotated[
         int, AT_LEAST_1, Lockstep("the gradients of all islands have equal weight")
     ] = 8
@@ -359,7 +362,7 @@ class CheckpointConfig:
     """dtype of a model-only last save."""
     async_mode: Literal["disabled", "async", "async_with_pinned_mem"] = "disabled"
     """How torch's distributed checkpoint writes."""
-    keep_latest_k: Annotated[int, at_least(2, 0)] = 10
+    keep_latest_k: Annotated[int, at_least(2, 0), KEPT] = 10
     """Complete checkpoints kept; 0 = all; 1 is refused because the newest may be incomplete."""
     load_step: Annotated[int, at_least(0, -1)] = -1
     """Step to return to, once: restarts with the same value resume from the newest checkpoint. -1 = the newest. If the

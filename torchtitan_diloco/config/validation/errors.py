@@ -10,6 +10,10 @@ CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 _SECRETS = re.compile(r"""(://)[^\s"']*@|(?<![^\s"'(\[,])[^\s"':/@]+:[^\s"'/@]+@""")
 COMMAND_LINE = "command line"
 DEFAULT = "default"
+DEFAULT_OF_RUN = "default that the run began with"
+DEFAULT_OF_EDITION = "default of edition 1"
+DEFAULTS = (DEFAULT, DEFAULT_OF_RUN, DEFAULT_OF_EDITION)
+"""The origins of the values that nobody has set."""
 MAX_PROBLEMS = 50
 
 

@@ -110,21 +110,3 @@ def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
                 "set lighthouse.first_island instead",
             )
         )
-    elif first is None and is_queued(config):
-        yield (
-            Finding(
-                "lighthouse.first_island is not set, so a new run starts only if several sites leave their queues within "
-                "lighthouse.patience_s",
-                "set it to the island with the shortest queue",
-                severity="note",
-            )
-        )
-    if is_queued(config) and not config.island.unmerged_timeout_s:
-        yield (
-            Finding(
-                "island.unmerged_timeout_s is not set, so an island that hangs while it saves holds up the others until "
-                "its walltime",
-                "set it to 1800, or to more than a compilation or a save takes",
-                severity="note",
-            )
-        )

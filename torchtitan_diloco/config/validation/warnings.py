@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.budget import budget_warnings
 from torchtitan_diloco.config.validation.codec import codec_notes
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
-from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT
+from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS
 from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.lighthouse import membership_notes, quorum_notes
 from torchtitan_diloco.config.validation.merging import merging_notes
@@ -24,7 +24,7 @@ _WITHOUT_EXCHANGE = (
     "semi_sync.guard.skip_bad_steps",
     "semi_sync.method",
     "semi_sync.num_islands",
-    "semi_sync.outer.",  # one warning covers this table, because `adaptive` sets keys that are not in the file
+    "semi_sync.outer.",  # one warning covers this table
 )
 
 _OUTER_IS_NOT_USED = {
@@ -94,15 +94,6 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
     """Return those `notes` that follow from one island's settings alone."""
     c = config
     found = []
-    if c.activation_checkpoint.mode == "selective" and origins["activation_checkpoint.mode"] == DEFAULT:
-        found.append(
-            Finding(
-                'activation_checkpoint.mode = "selective" works per operation in TorchTitan 0.3 '
-                "(v0.2's default was every second layer)",
-                "write the mode in the file to confirm it",
-                severity="note",
-            )
-        )
     if c.training.dtype == "bfloat16":
         found.append(
             Finding(
@@ -129,7 +120,8 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 "lower it",
             )
         )
-    written = [key for key in _OF_ITS_LOADER if not origins[key].startswith((DEFAULT, "base "))]
+    of_user = written_keys(origins)
+    written = [key for key in _OF_ITS_LOADER if key in of_user]
     if c.data.sources and written:
         found.append(
             Finding(
@@ -171,7 +163,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 )
             )
     if c.semi_sync.method in _OUTER_IS_NOT_USED and any(
-        not origin.startswith(DEFAULT) for k, origin in origins.items() if k.startswith("semi_sync.outer.")
+        origin not in DEFAULTS for k, origin in origins.items() if k.startswith("semi_sync.outer.")
     ):
         found.append(
             Finding(
@@ -184,7 +176,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
     if note := graphs_off_note(c):
         found.append(Finding(note, "set training.disable_cuda_graphs = true"))
     if c.semi_sync.traits.per_step:
-        if c.semi_sync.merge.weight != "equal" and not origins["semi_sync.merge.weight"].startswith(DEFAULT):
+        if c.semi_sync.merge.weight != "equal" and origins["semi_sync.merge.weight"] not in DEFAULTS:
             found.append(
                 Finding(
                     'semi_sync.merge.weight: has no effect with semi_sync.method = "sync", where all islands have equal '
@@ -197,7 +189,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 f'{key}: has no effect with semi_sync.method = "sync", which exchanges no deltas', "remove it"
             )
             for key, origin in origins.items()
-            if "semi_sync.guard." in key and not origin.startswith(DEFAULT)
+            if "semi_sync.guard." in key and origin not in DEFAULTS
         ]
         if any(key.startswith("islands[") and key.endswith(".semi_sync.sync_every") for key in origins):
             found.append(
@@ -230,7 +222,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
         found += [
             Finding(note.format(key, *(get(c, k) for k in also)), "remove it")
             for key, also, useless, note in _USELESS
-            if not origins[key].startswith(DEFAULT) and useless(get(c, key), *(get(c, k) for k in also))
+            if origins[key] not in DEFAULTS and useless(get(c, key), *(get(c, k) for k in also))
         ]
     if c.semi_sync.traits.standalone and c.semi_sync.num_islands > 1:
         found.append(
@@ -248,7 +240,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
             for key, origin in origins.items()
             if key.startswith("semi_sync.")
             and not key.startswith(_WITHOUT_EXCHANGE)
-            and not origin.startswith(DEFAULT)
+            and origin not in DEFAULTS
         ]
     fixed_shards = c.semi_sync.fragments > 1 or c.semi_sync.overlap or c.semi_sync.traits.hub_clock
     if c.data.sources and not c.data.shared and fixed_shards and c.data.assignment != "elastic":
@@ -261,7 +253,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
             )
         )
     found += membership_notes(c)
-    found += quorum_notes(c, written_keys(origins))
+    found += quorum_notes(c, of_user)
     if c.checkpoint.enable and 0 < c.milestones.interval < c.checkpoint.interval:
         found.append(
             Finding(
@@ -270,7 +262,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 "raise it",
             )
         )
-    if not c.milestones.interval and not origins["milestones.keep"].startswith(DEFAULT):
+    if not c.milestones.interval and origins["milestones.keep"] not in DEFAULTS:
         found.append(Finding("milestones.keep: has no effect without milestones.interval", "remove it"))
     if c.milestones.command and not c.hub_holds_model and c.milestones.island not in c.island_ids:
         found.append(
@@ -305,7 +297,11 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
         )
     found += _expert_notes(c)
     found += merging_notes(c)
-    if c.semi_sync.keep_pace and c.semi_sync.apply == "overwrite" and origins["semi_sync.apply"] != DEFAULT:
+    if (
+        c.semi_sync.keep_pace
+        and c.semi_sync.apply == "overwrite"
+        and origins["semi_sync.apply"] not in DEFAULTS
+    ):
         found.append(
             Finding(
                 'semi_sync.apply = "overwrite": has no effect, because semi_sync.keep_pace rebases',

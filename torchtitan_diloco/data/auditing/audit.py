@@ -168,8 +168,10 @@ def audit(accounts: Sequence[Account]) -> Report:
         for name, more in found.items():
             spans[name] += more
     spans = _by_stream(spans, sources)
-    for name, about in sorted(sources.items()):
-        report.epochs += _source_report(name, about, spans, held, report)
+    # A job that has read its file again with the run's defaults has first described sources that it never read.
+    current = {name for account in accounts for start in account.starts[-1:] for name in start["sources"]}
+    for name in sorted(sources.keys() & (current | set(map(source_of, spans)))):
+        report.epochs += _source_report(name, sources[name], spans, held, report)
     # A branch inherits the positions of sources that it may no longer read.
     used = (name for name, own in spans.items() if any(span.island != BEFORE_THE_LEDGERS for span in own))
     known = {source_of(name) for name in used} - sources.keys()

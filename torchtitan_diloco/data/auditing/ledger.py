@@ -192,12 +192,6 @@ class _RepeatedCommit(Mapping[str, Any]):
         return len(self._first)
 
 
-def has_joined(folder: Path) -> bool:
-    """Return whether the ledger in an island's folder records more than the starts of jobs."""
-    path = folder / LEDGER
-    return path.exists() and any(entry is None or entry["kind"] != "start" for entry in _entries(path))
-
-
 def _entries(path: Path) -> Iterator[dict[str, Any] | None]:
     """Yield the entry of each line, or None if it is unreadable."""
     members = None

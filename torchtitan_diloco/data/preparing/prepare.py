@@ -79,6 +79,7 @@ class _Job:
     report: Callable[[str], None]
     bad_rows: BadRows
     omits_bos: bool = False
+    is_bos_default: bool = False
 
 
 def prepare(
@@ -145,6 +146,7 @@ def prepare(
         report=report,
         bad_rows=BadRows(settings.input, max_bad_rows, report),
         omits_bos=_omits_bos(bos, tokenizer_dir),
+        is_bos_default=bos == "auto",
     )
     check_inputs(job.sources.records)
     try:
@@ -167,7 +169,7 @@ def prepare(
 
 
 def _omits_bos(bos: Bos, tokenizer_dir: str | Path) -> bool:
-    return bos == "tokenizer" and not vocabulary_of(tokenizer_dir).adds_bos
+    return bos != "always" and not vocabulary_of(tokenizer_dir).adds_bos
 
 
 def _work_folder(target: Path) -> Path:
@@ -280,10 +282,11 @@ def check_options(
 ) -> None:
     """Raise UserError if a source with ``prepare_from`` asks for other options than its corpus was made with."""
     # The defaults accept any corpus, because `data prepare` may have made it with other options.
+    has_bos = manifest.tokenizer.bos_id is not None
     differs = {
         ("text_key", "text"): text_key not in ("text", manifest.text_key),
         ("format", "auto"): input_format not in ("auto", manifest.input_format),
-        ("bos", "always"): _omits_bos(bos, tokenizer_dir) and manifest.tokenizer.bos_id is not None,
+        ("bos", "always"): bos == "tokenizer" and _omits_bos(bos, tokenizer_dir) and has_bos,
     }
     for key, default in filter(differs.get, differs):
         raise UserError(
@@ -408,6 +411,8 @@ def _fill(folder: Path, job: _Job, chunks: Sequence[Chunk], work: Path) -> Manif
     tokenizer = CorpusTokenizer(
         assets.resolve(job.tokenizer_dir), setting=job.settings.tokenizer, omits_bos=job.omits_bos
     )
+    if job.omits_bos and job.is_bos_default and vocabulary_of(job.tokenizer_dir).bos is not None:
+        (folder / WITHOUT_BOS).touch()
     packer = Packer(job.seq_len, rows_per_block(job.seq_len, tokenizer.dtype), tokenizer.dtype)
 
     with CorpusWriter(folder, job.seq_len, tokenizer.dtype) as writer, ExitStack() as stack:

@@ -19,7 +19,6 @@ import xxhash
 from torchtitan_diloco import __version__
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint.commit_marker import PIECE, hashed
-from torchtitan_diloco.checkpoint.model_record import resumed_record
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig, ValidationConfig
 from torchtitan_diloco.config.schema.titan_names import CHAT
@@ -141,19 +140,9 @@ def chat_files(config: RunConfig) -> list[ChatFile]:
     return list(filter(None, map(chat_file, used)))
 
 
-def chat_encoding(config: RunConfig) -> Any:
-    """Resolve an island's ``training.chat_encoding``."""
-    if config.training.chat_encoding != "auto" or not chat_files(config):
-        return config.training.chat_encoding
-    if (record := resumed_record(config)) is None:
-        return "transformers"
-    saved = record.settings.get("training", {}).get("chat_encoding", EARLIER)
-    return "transformers" if saved == "auto" else saved
-
-
 def open_conversations(file: ChatFile, config: RunConfig) -> "Conversations":
     """Copy a file to the island's folder, so that the user may edit it during the job, and check it. Raises UserError."""
-    file = replace(file, encoding=chat_encoding(config))
+    file = replace(file, encoding=config.training.chat_encoding)
     if resolve(file.path) == Path(file.path):  # not a bundled file
         folder = island_folder(config) / COPIES
         try:

@@ -1,7 +1,7 @@
-"""Open an island's sources as its run knows them: with the same held-out samples, and without the retired ones."""
+"""Open an island's sources as its run knows them, without the retired ones."""
 
-import json
-from collections.abc import Iterable, Iterator, Mapping
+import os
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,13 +15,14 @@ from torchtitan_diloco.data.auditing.ledger import LEDGER
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided
 from torchtitan_diloco.data.reading.samples import Identities, Samples, keep_open, reopen
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.migrations.defaults import resolved_choices
 
 CORPORA = "corpora"
 """The key of the `Identities` in the settings of a model record. Records from before 0.6.0 lack it."""
 _ORIGIN = "checkpoint.initial_load_path"
 
 Placement = Literal["blocks", "end"]
-"""``data.held_out_from``, once "auto" is resolved."""
+"""``data.held_out_from``, which loading a file never leaves at "auto"."""
 Settings = Mapping[str, Any]
 
 
@@ -86,38 +87,17 @@ def added_sources(config: RunConfig, now: Identities) -> list[str]:
 
 def is_new(config: RunConfig) -> bool:
     """Return whether nothing here shows that the run has begun."""
-    return ledger_placement(_island_folders(config)) is None and next(saved_settings(config), None) is None
+    has_ledger = any(os.path.exists(folder / LEDGER) for folder in _island_folders(config))
+    return not has_ledger and next(saved_settings(config), None) is None
 
 
 def held_out_placement(config: RunConfig) -> Placement:
-    """Resolve ``data.held_out_from``. With "auto", a run keeps its own, and a branch that of its origin."""
-    if config.data.held_out_from != "auto":
-        return config.data.held_out_from
-    if not config.data.held_out:
-        return "blocks"
-    for settings in saved_settings(config):
-        return recorded_placement(settings)
-    if placement := ledger_placement(_island_folders(config)):  # the checkpoints may be purged
-        return placement
-    for settings in origin_settings(config):
-        if settings.get("data", {}).get("held_out") != 0:
-            return recorded_placement(settings)
-    return "blocks"
-
-
-def ledger_placement(island_folders: Iterable[Path]) -> Placement | None:
-    """Return the placement with which these islands began; None if none of them has a ledger."""
-    found = set()
-    for folder in island_folders:
-        with suppress(OSError, ValueError, TypeError, AttributeError), open(folder / LEDGER, "rb") as file:
-            found.add(json.loads(file.readline()).get("held_out_from"))
-    if not found:
-        return None
-    return "blocks" if found == {"blocks"} else "end"
+    return "end" if config.data.held_out_from == "end" else "blocks"
 
 
 def recorded_placement(settings: Settings) -> Placement:
-    return "blocks" if settings.get("data", {}).get("held_out_from") == "blocks" else "end"
+    placement: Placement = resolved_choices(settings)["data.held_out_from"]
+    return placement
 
 
 def saved_settings(config: RunConfig) -> Iterator[Settings]:

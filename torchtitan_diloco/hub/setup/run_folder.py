@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import tomli_w
 
-from torchtitan_diloco.config.edition import bind_for
+from torchtitan_diloco.config.defaults import bind_for
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.errors import UserError

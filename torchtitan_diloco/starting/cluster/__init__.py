@@ -4,7 +4,6 @@ import shlex
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from torchtitan_diloco.config import edition
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.sites.load import folders
 from torchtitan_diloco.sites.site_folder import AT_EACH_SITE, CHAIN, PROGRAM
@@ -34,7 +33,6 @@ def build(recipe: Draft, inputs: Inputs) -> Draft:
                 f"--{option.replace('_', '-')}: {value!r} is empty or has an unprintable character"
             )
     draft = Draft("", recipe.output)
-    draft.put(edition.KEY, edition.LATEST, "the defaults for clusters; `validate --all` lists them")
     profiles = islands.profiles_of(inputs, draft.output)
     with TemporaryDirectory() as folder:
         planner = Planner(inputs, Path(folder))

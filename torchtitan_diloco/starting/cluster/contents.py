@@ -10,7 +10,7 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config import edition, hf_config
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.parsing.shell_words import double_quoted
 from torchtitan_diloco.config.schema.catalog import unknown_model
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -96,7 +96,7 @@ def corpus_commands(draft: Draft, inputs: Inputs) -> list[str]:
     given = path_argument(site_paths.written(text), expand=True)
     words = [PROGRAM, "data", "prepare", "--input", given]
     words += ["--tokenizer", path_argument(draft.get("model.hf_assets_path"), expand=True)]
-    words += ["--seq-len", str(draft.get("training.seq_len")), "--bos", edition.BOS]
+    words += ["--seq-len", str(draft.get("training.seq_len")), "--bos", "tokenizer"]
     if inputs.text_key != "text":
         words += ["--text-key", shlex.quote(inputs.text_key)]
     if form := inputs.format or _local_format(site_paths.here(text), inputs.text_key):

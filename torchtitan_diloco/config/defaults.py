@@ -1,26 +1,39 @@
-"""The defaults that ``job.edition = 2`` selects.
+"""The defaults that depend on other settings, and the keys whose defaults a run keeps.
 
-A key's own default never changes, so that old files keep their meaning. Better defaults go in an edition. Once an edition
-is released, its values and conditions are frozen too.
+A key's default is that of the last row of `TABLE` that applies, or else that of its field in the schema. Either may change
+in any release, because a run stores the defaults of the `KEPT_KEYS` when it begins.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 from urllib.parse import urlsplit
 
-from torchtitan_diloco.config.schema.fields import put
-from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
+from torchtitan_diloco.config.schema.fields import declared, get, keys, put
+from torchtitan_diloco.config.schema.markers import Kept, PerIsland
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.merging import allows_adaptive
 from torchtitan_diloco.listening import is_loopback, port_of
+from torchtitan_diloco.titan.version import V04
 
-KEY = "job.edition"
-LATEST = 2
-ORIGIN = "edition 2"
-"""The origin of the edition's values in `Resolved.origins`."""
-BOS: Final = "tokenizer"
-"""The default of ``bos`` in each [[data.sources]] table that has ``prepare_from``."""
+SOURCES = "data.sources"
+AUTO_KEYS = ("data.held_out_from", "island.buffers", "model.flavor_version", "training.chat_encoding")
+"""The keys for which "auto" means the same as leaving them out."""
+
+
+def _is_within(key: str, paths: Collection[str]) -> bool:
+    return any(key == path or key.startswith(f"{path}.") for path in paths)
+
+
+_KEPT, _GUARD = declared(Kept), declared(PerIsland)
+KEPT_KEYS = tuple(
+    key for key in keys() if _is_within(key, _KEPT) and not _is_within(key, _GUARD) and key != SOURCES
+)
+"""The keys that decide a run's mathematics or its data, or that delete files."""
+KEPT_IN_SOURCES = tuple(declared(Kept, DataSource))
+"""Likewise in each [[data.sources]] table. Their defaults are stored as "data.sources.NAME"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +97,6 @@ TABLE = (
         "All",
         lambda c: True,
         {
-            "activation_checkpoint.mode": "selective",
             "comm.init_timeout_seconds": 900,
             "comm.train_timeout_seconds": 300,
             "checkpoint.enable": True,
@@ -100,6 +112,11 @@ TABLE = (
             ),
         },
     ),
+    Defaults(
+        "With your own `job.base` on TorchTitan 0.4 or later",
+        lambda c: V04 and is_user_base(c.job.base),
+        {"model.flavor_version": "installed"},
+    ),
     Defaults("With `[[data.sources]]`", lambda c: c.data.sources, {"data.held_out": 0.001}),
     Defaults(
         "With a held-out share, and no `dataset`, `dataset_path` or `steps` in `[validation]`",
@@ -109,6 +126,11 @@ TABLE = (
             "validation.freq": Derived("`checkpoint.interval`", lambda c: c.checkpoint.interval),
             "validation.sequences": 256,
         },
+    ),
+    Defaults(
+        "`gossip` and `sync`",
+        lambda c: not (_merges(c) or c.semi_sync.traits.standalone),
+        {"island.buffers": "outer_step"},
     ),
     Defaults("Merged", _merges, {"semi_sync.codec.wire": "int4"}),
     Defaults(
@@ -206,20 +228,46 @@ TABLE = (
         },
     ),
 )
-"""Each row sees the values of the rows above it. "Merged" runs are those of diloco, local_sgd and decoupled."""
+"""The first row applies to every run, and each row sees the values of those above it. "Merged" runs are those of diloco,
+local_sgd and decoupled."""
 
 KEYS = frozenset(key for row in TABLE for key in row.values)
 
 
-def fill(islands: Sequence[RunConfig], given: Sequence[Collection[str]]) -> dict[str, Any]:
-    """Set the edition's values in each island's settings, apart from its ``given`` keys, and return those values."""
-    values = {}
+def fill(
+    islands: Sequence[RunConfig], given: Sequence[Collection[str]], stored: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Set the defaults in each island's settings, apart from its ``given`` keys.
+
+    Args:
+        stored: The defaults that the run began with, which take the place of this release's.
+
+    Returns:
+        The default of each kept key, and of each other key to which a row applies.
+    """
+
+    def apply(key: str, value: Any) -> None:
+        values[key] = value
+        for config, own in zip(islands, given, strict=True):
+            if key not in own:
+                put(config, key, value)
+
+    schema = RunConfig()
+    values = {key: get(schema, key) for key in KEPT_KEYS}
+    for key in values.keys() & stored.keys():
+        apply(key, stored[key])
     for row in TABLE:
-        if not all(map(row.applies, islands)) or any(row.unless in keys for keys in given):
+        if not all(map(row.applies, islands)) or any(row.unless in own for own in given):
             continue
         for key, value in row.values.items():
-            values[key] = max(map(value.of, islands)) if isinstance(value, Derived) else value
-            for config, keys in zip(islands, given, strict=True):
-                if key not in keys:
-                    put(config, key, values[key])
+            if not (key in KEPT_KEYS and key in stored):
+                apply(key, max(map(value.of, islands)) if isinstance(value, Derived) else value)
+    for name in KEPT_IN_SOURCES:
+        key = f"{SOURCES}.{name}"
+        values[key] = stored.get(key, getattr(DataSource(path=""), name))
     return values
+
+
+def kept(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the part of `fill`'s result that a run stores."""
+    return {key: value for key, value in values.items() if key in KEPT_KEYS or key.startswith(f"{SOURCES}.")}

@@ -1,0 +1,144 @@
+"""Give each key that nobody has set its default: the one that the run began with, or else that of this release."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from torchtitan_diloco.config import defaults
+from torchtitan_diloco.config.defaults import AUTO_KEYS, KEPT_IN_SOURCES, SOURCES
+from torchtitan_diloco.config.parsing.expansion import expand_paths
+from torchtitan_diloco.config.parsing.layers import Layer, combine
+from torchtitan_diloco.config.schema.fields import get, keys, put
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.stored_defaults import inherited_defaults, own_defaults
+from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITION, DEFAULT_OF_RUN
+from torchtitan_diloco.config.validation.rules import broken_ranges, broken_relations
+from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.store.migrations.defaults import edition_1_for
+
+EDITION = "job.edition"
+
+Values = dict[str, Any]
+
+
+class DefaultLayer:
+    """Completes the lowest layer of one file.
+
+    Args:
+        base: That layer, which so far has the values of job.base.
+        stacks: The layers of each island, which begin with ``base``.
+        configure: Returns the configuration that some layers give.
+    """
+
+    def __init__(
+        self,
+        base: Layer,
+        stacks: Sequence[Sequence[Layer]],
+        configure: Callable[[Sequence[Layer]], RunConfig],
+    ) -> None:
+        self.notes: list[Finding] = []
+        self._base = base
+        self._stacks = stacks
+        self._configure = configure
+        self._given_layers = [layer for layers in stacks for layer in layers[1:]]
+        for layer in self._given_layers:
+            for key in AUTO_KEYS:
+                if layer.values.get(key) == "auto":
+                    del layer.values[key]
+                    layer.where.pop(key, None)
+        self._run = configure(stacks[0])
+        self._of_base = self._chosen_by_base()
+        self._given = [self._of_base.union(*(layer.values for layer in layers[1:])) for layers in stacks]
+
+    def apply(self, known: RunDefaults | None) -> RunDefaults:
+        """Put the defaults into the layers, and return those that the run keeps. See `load_config` for ``known``."""
+        stored = known if known and known.values else self._find(is_new=known is not None)
+        of_edition = self._of_edition()
+        today, _ = self._fill({})
+        values = self._without_contradictions(of_edition | stored.values, today)
+        origins = dict.fromkeys(values, DEFAULT)
+        for key in values:
+            if values[key] != today.get(key, values[key]):
+                origins[key] = DEFAULT_OF_RUN if key in stored.values else DEFAULT_OF_EDITION
+        lowest = combine([self._base])
+        for key in (values.keys() & keys().keys()) - self._of_base:
+            if values[key] != get(lowest, key) or origins[key] != DEFAULT:
+                self._base.put(key, values[key], origins[key])
+        self._complete_sources(values, origins)
+        self._note_unused_edition(of_edition, stored.values)
+        return RunDefaults(defaults.kept(values), stored.source)
+
+    def _chosen_by_base(self) -> set[str]:
+        """Return the keys that the config function decides.
+
+        It has a value for each of TorchTitan's keys. Where a row of the table has a better one, only a changed value counts
+        as a choice, except that a user's function may have chosen TorchTitan's default on purpose.
+        """
+        chosen = set(self._base.values)
+        if is_user_base(self._run.job.base):
+            return chosen
+        schema = RunConfig()
+        return chosen - {key for key in chosen & defaults.KEYS if self._base.values[key] == get(schema, key)}
+
+    def _configs(self) -> list[RunConfig]:
+        """Return each island's settings. Values outside their ranges count as absent."""
+        configs = [self._configure(layers) for layers in self._stacks]
+        for config in configs:
+            for key in keys().keys() & dict(broken_ranges(config)):
+                put(config, key, get(RunConfig(), key))
+        return configs
+
+    def _find(self, *, is_new: bool) -> RunDefaults:
+        configs = self._configs()
+        for config in configs:
+            expand_paths(config)
+        own = None if is_new else own_defaults(configs)
+        return own or inherited_defaults(configs) or RunDefaults()
+
+    def _of_edition(self) -> Values:
+        if self._run.job.edition != 1:
+            return {}
+        return edition_1_for(is_adaptive=self._run.semi_sync.outer.adaptive)
+
+    def _fill(self, stored: Values) -> tuple[Values, list[RunConfig]]:
+        configs = self._configs()
+        return defaults.fill(configs, self._given, stored), configs
+
+    def _without_contradictions(self, stored: Values, today: Values) -> Values:
+        """Return the defaults. A stored one lapses if the file rules it out, as with another method.
+
+        Whether the run may change like that is decided where its settings are compared.
+        """
+        stored = dict(stored)
+        while stored:
+            values, configs = self._fill(stored)
+            lapsed = {
+                key
+                for config, given in zip(configs, self._given, strict=True)
+                for involved, _ in broken_relations(config)
+                for key in defaults.KEYS.intersection(involved, stored) - given
+                if stored[key] != today[key]
+            }
+            if not lapsed:
+                return values
+            stored = {key: value for key, value in stored.items() if key not in lapsed}
+        return today
+
+    def _complete_sources(self, values: Values, origins: dict[str, str]) -> None:
+        for layer in self._given_layers:
+            sources = layer.values.get(SOURCES, [])
+            for i in range(len(sources)):
+                for name in KEPT_IN_SOURCES:
+                    key, default = f"{SOURCES}[{i}].{name}", f"{SOURCES}.{name}"
+                    if key not in layer.where and getattr(sources[i], name) != values[default]:
+                        sources[i] = replace(sources[i], **{name: values[default]})
+                        layer.where[key] = origins[default]
+
+    def _note_unused_edition(self, of_edition: Values, stored: Values) -> None:
+        is_written = any(EDITION in layer.where for layer in self._given_layers)
+        unset = (of_edition.keys() & stored.keys() & defaults.KEYS) - self._given[0]
+        if is_written and any(of_edition[key] != stored[key] for key in unset):
+            message = f"{EDITION}: has no effect, because the run keeps the defaults that it began with"
+            self.notes.append(Finding(message, "remove it, or give a new run another job.name"))

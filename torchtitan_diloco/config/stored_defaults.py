@@ -1,0 +1,108 @@
+"""Find the defaults that a run began with, in what it has stored on this machine.
+
+They are kept with the model: in each checkpoint's record, and in the hub's state. A site that has neither gets them when
+it joins.
+"""
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, complete_checkpoints
+from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord
+from torchtitan_diloco.config.folders import LAUNCH_RECORD, hub_folder, island_folder, run_folder
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.store.hub_terms import stored_terms
+from torchtitan_diloco.store.migrations.defaults import defaults_of
+
+_OF_WEIGHTS = ("model.flavor_version", "data.held_out_from", "data.sources.bos")
+"""The defaults that say what the weights were trained as. A run that loads only weights inherits these."""
+_OF_TRAINING = ("model.", "training.", "optimizer.", "lr_scheduler.", "loss.", "quantize.", "data.")
+"""A branch goes on with its origin's optimizer and data position, so it inherits the defaults of these sections."""
+
+_UNREADABLE = (OSError, ValueError, KeyError, TypeError, AttributeError, UserError)
+"""The job reports damage when it loads the folder."""
+
+Values = dict[str, Any]
+
+
+def own_defaults(islands: Sequence[RunConfig]) -> RunDefaults | None:
+    """Return the defaults of the run of these islands, whose paths are expanded. None if nothing here has them."""
+    for config in islands:
+        if values := at_site(config, island_folder(config)) or _at_hub(config):
+            return RunDefaults(values, Source.RUN)
+    return None
+
+
+def inherited_defaults(islands: Sequence[RunConfig]) -> RunDefaults | None:
+    """Like `own_defaults`, for those that a new run takes from the run that it replays or branches from."""
+    for config in islands:
+        if values := _of_replayed_run(config) or _of_origin(config):
+            return RunDefaults(values, Source.ORIGIN)
+    return None
+
+
+def at_site(config: RunConfig, folder: Path) -> Values:
+    """Return the defaults in the newest checkpoint of an island's ``folder``, or else in those of the islands beside it."""
+    for island in _island_folders(folder):
+        with suppress(*_UNREADABLE):
+            for checkpoint, _ in complete_checkpoints(island / config.checkpoint.folder):
+                if values := _in_checkpoint(config, checkpoint):
+                    return values
+    return {}
+
+
+def _island_folders(own: Path) -> Iterator[Path]:
+    yield own
+    with suppress(*_UNREADABLE):
+        if own.name.startswith("island-"):
+            yield from sorted(set(own.parent.glob("island-*")) - {own})
+
+
+def _in_checkpoint(config: RunConfig, folder: Path) -> Values:
+    with suppress(*_UNREADABLE):
+        record = ModelRecord.read(folder, {}, "checkpoint.folder", tokenizer=False) or ModelRecord({})
+        description = folder / DESCRIPTION
+        outer = json.loads(description.read_bytes()) if description.exists() else {}
+        return defaults_of(record.settings, {}, outer=outer, has_hub=config.hub_holds_model)
+    return {}
+
+
+def _at_hub(config: RunConfig) -> Values:
+    if not config.transport.traits.uses_hub:
+        return {}
+    terms = stored_terms(hub_folder(config))
+    # A folder that the file names may hold another run's state.
+    is_own = not config.hub.dir or terms.get("run_id") in (config.job.name, _launched_id(config))
+    return dict(terms.get("defaults", {})) if is_own else {}
+
+
+def _launched_id(config: RunConfig) -> str | None:
+    with suppress(*_UNREADABLE):
+        return str(json.loads((run_folder(config) / LAUNCH_RECORD).read_bytes())["run_id"])
+    return None
+
+
+def _of_replayed_run(config: RunConfig) -> Values:
+    if not config.semi_sync.decoupled.replay:
+        return {}
+    run = Path(config.semi_sync.decoupled.replay)
+    return at_site(config, run / "island-0") or dict(stored_terms(run / "syncer").get("defaults", {}))
+
+
+def _of_origin(config: RunConfig) -> Values:
+    if not config.checkpoint.initial_load_path:
+        return {}
+    folder = Path(config.checkpoint.initial_load_path)
+    with suppress(*_UNREADABLE):
+        # Other folders, such as Hugging Face's models, come from no run.
+        if any((folder / name).exists() for name in (RECORD_FILE, DESCRIPTION)):
+            values = _in_checkpoint(config, folder)
+            values.pop("training.chat_encoding", None)  # it changes no stored position
+            prefixes = _OF_WEIGHTS if config.checkpoint.initial_load_model_only else _OF_TRAINING
+            return {key: value for key, value in values.items() if key.startswith(prefixes)}
+    return {}
