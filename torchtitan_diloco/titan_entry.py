@@ -20,11 +20,11 @@ from typing import Annotated, Any
 import tyro
 from torchtitan import config as titan_config
 
+from torchtitan_diloco.config.defaults import KEYS
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import Resolved, load_again, load_config
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
 from torchtitan_diloco.config.schema.fields import get, keys, put
-from torchtitan_diloco.config.defaults import KEYS
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.stored_defaults import at_site
 from torchtitan_diloco.config.validation.consistency import agreed_settings, comparable, must_agree
@@ -141,7 +141,9 @@ class FlaggedConfig(DiLoCoTrainer.Config):
         for key in KEYS:
             if key.startswith(_OWN_SECTIONS):
                 put(config, key, get(resolved.config, key))
-        config.agreement |= {key: value for key, value in agreed_settings(resolved.config).items() if key in KEYS}
+        config.agreement |= {
+            key: value for key, value in agreed_settings(resolved.config).items() if key in KEYS
+        }
         if any(not key.startswith(("island.", "lighthouse.")) for key in self._changes()):
             changed = trainer_config(resolved, quiet=True)
             config.recorded_settings = changed.recorded_settings

@@ -25,8 +25,8 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.identity import Identity
-from torchtitan_diloco.store.migrations.model_record import migrate_record_settings
 from torchtitan_diloco.store.migrations.defaults import resolved_choices
+from torchtitan_diloco.store.migrations.model_record import migrate_record_settings
 
 RECORD_FILE = "model_record.json"
 AVERAGED = "averaged.json"

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import get_args
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.config.corpus_names import WITHOUT_BOS
 from torchtitan_diloco.config.schema.diloco import Bos
 from torchtitan_diloco.data.atomic import appearing_folder, exclusive, publish, remove_leftovers
 from torchtitan_diloco.data.file_progress import FileProgress
@@ -411,7 +412,7 @@ def _fill(folder: Path, job: _Job, chunks: Sequence[Chunk], work: Path) -> Manif
     tokenizer = CorpusTokenizer(
         assets.resolve(job.tokenizer_dir), setting=job.settings.tokenizer, omits_bos=job.omits_bos
     )
-    if job.omits_bos and job.is_bos_default and vocabulary_of(job.tokenizer_dir).bos is not None:
+    if job.omits_bos and job.is_bos_default and vocabulary_of(job.tokenizer_dir).bos_id is not None:
         (folder / WITHOUT_BOS).touch()
     packer = Packer(job.seq_len, rows_per_block(job.seq_len, tokenizer.dtype), tokenizer.dtype)
 

@@ -94,7 +94,7 @@ def _averages_buffers(compared: Settings, outer: Settings) -> bool:
 
 
 def _dotted(tables: Settings, prefix: str = "") -> dict[str, Any]:
-    found = {}
+    found: dict[str, Any] = {}
     for name, value in tables.items():
         found |= _dotted(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
     return found
