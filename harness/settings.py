@@ -9,10 +9,12 @@ from typing import Any
 
 import tomli_w
 
+from torchtitan_diloco.config.defaults import KEYS
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.outer.defaults import RunDefaults
 
 Settings = dict[str, Any]
 """Values by dotted TOML key."""
@@ -31,11 +33,12 @@ def with_settings(base: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[
 
 
 def recipe_tables(file: Path) -> dict[str, Any]:
-    """Return the tables of a recipe, with the values of its edition written out in place of ``job.edition``."""
-    resolved = load_config(file)
-    tables = tomllib.loads(file.read_text())
-    del tables["job"]["edition"]
-    return with_settings(tables, {key: get(resolved.config, key) for key in sorted(resolved.from_edition)})
+    """Return the tables of a recipe, with the defaults that depend on its settings written out."""
+    resolved = load_config(file, defaults=RunDefaults())
+    schema = RunConfig()
+    unset = {key: get(resolved.config, key) for key in sorted(KEYS - resolved.written)}
+    values = {key: value for key, value in unset.items() if value != get(schema, key)}
+    return with_settings(tomllib.loads(file.read_text()), values)
 
 
 def run_config(settings: Mapping[str, Any], base: Mapping[str, Any] | None = None) -> RunConfig:

@@ -18,12 +18,12 @@ from rich.text import Text
 from torchtitan_diloco import findings
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
 from torchtitan_diloco.cli.stdio import print_findings
+from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, island_paths, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.observe.events import RESTARTED
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.resources import has_hub
@@ -162,7 +162,7 @@ def check_hub_host(config: RunConfig, options: PreflightOptions, overrides: Sequ
     is_run_known = options.run is not None or not has_only_hub(config)
     file = options.run or options.file
     run = load_config(file, [*overrides, *(() if is_run_known else ANY_MODEL)])
-    own = replace(config.hub, dir=str(folder_of(config)))
+    own = replace(config.hub, dir=str(hub_folder(config)))
     config = replace(run.with_model().config, hub=own, milestones=config.milestones)
     if is_run_known and (config.semi_sync.traits.gossip or not has_hub(config)):
         raise UserError(

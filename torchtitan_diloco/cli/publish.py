@@ -8,11 +8,10 @@ from torchtitan_diloco.checkpoint.command_progress import Progress, progress_in
 from torchtitan_diloco.checkpoint.milestone_command import LOG, SETTING, Publisher, following
 from torchtitan_diloco.checkpoint.publishers import HubPublisher, IslandPublisher
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
-from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.folders import hub_folder, island_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
-from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.user_command import require_program
 
@@ -42,7 +41,7 @@ def main(argv: Sequence[str]) -> int:
     stop = stop_requests()
     publisher: Publisher
     if config.hub_holds_model:
-        publisher = HubPublisher(folder_of(config), lambda: stop.count)
+        publisher = HubPublisher(hub_folder(config), lambda: stop.count)
     else:
         island = config.milestones.island if options.island is None else options.island
         own = load_config(options.file, [*overrides, f"--island.id={island}"], needs_plugins=False)

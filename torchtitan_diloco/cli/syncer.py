@@ -13,13 +13,14 @@ from torchtitan_diloco.checkpoint.milestone_command import SETTING, following
 from torchtitan_diloco.checkpoint.milestones import FOLDER
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
+from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.heartbeat import Heartbeat
 from torchtitan_diloco.hub.log_repeats import without_repeats
-from torchtitan_diloco.hub.storage.ownership import claim, folder_of
+from torchtitan_diloco.hub.storage.ownership import claim
 from torchtitan_diloco.launcher.command import RUN_ID
 from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.port_file import write_port
@@ -97,7 +98,7 @@ def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartb
     if not syncer.worker_secret:
         raise UserError("hub.worker_secret is empty: set it to the file with the secret shared with the hub")
     host, _, port = syncer.bind.rpartition(":")
-    folder = str(folder_of(config) / "parts")
+    folder = str(hub_folder(config) / "parts")
     run_id = os.environ.get(RUN_ID, config.job.name)
     place = WorkerEndpoint(
         host.strip("[]"), int(port), run_id, folder, syncer.tokens, syncer.cert, syncer.key
@@ -142,17 +143,17 @@ def serve(
     rules = Timeouts.of(config.hub, resume_together)
     tokens, cert = config.hub.tokens, config.hub.cert
     run_id = os.environ.get(RUN_ID, config.job.name)
-    mirrors = Mirrors(config.hub, folder_of(config))
-    claim(folder_of(config), run_id, config.job.name)
+    mirrors = Mirrors(config.hub, hub_folder(config))
+    claim(hub_folder(config), run_id, config.job.name)
     if not (config.milestones.command or LAUNCHER_PID in os.environ):
-        forget_command(folder_of(config) / FOLDER)
+        forget_command(hub_folder(config) / FOLDER)
     limits = config.hub.relay_quota_mb << 20, config.hub.relay_expiry_s
     server = HubServer(
         host.strip("[]"),
         int(port),
         run_id,
         rules,
-        folder_of(config),
+        hub_folder(config),
         config.hub.save_every,
         access=Access(read_tokens(tokens) if tokens else None),
         name=config.job.name,
@@ -190,7 +191,7 @@ def serve(
         server.service.beside.append(heartbeat.beat_in_loop)
     if config.alerts.ping_file:
         server.service.beside.append(Pings(config.alerts).run)
-    publisher = HubPublisher(folder_of(config), server.is_stopping)
+    publisher = HubPublisher(hub_folder(config), server.is_stopping)
     try:
         with without_repeats(), mirrors.running(), following(config.milestones, publisher):
             server.run()

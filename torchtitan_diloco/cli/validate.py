@@ -15,7 +15,7 @@ from rich.text import Text
 from torchtitan_diloco import findings
 from torchtitan_diloco.cli import arguments
 from torchtitan_diloco.config.dump import shown
-from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.folders import hub_folder, run_folder
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.overrides import is_bare_setting
 from torchtitan_diloco.config.schema.fields import items, leaves
@@ -23,7 +23,6 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULTS
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
-from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.planning.batches import estimated_shares
 from torchtitan_diloco.planning.display import share_lines
 from torchtitan_diloco.planning.epochs import (
@@ -165,7 +164,7 @@ def render_islands(resolved: Resolved) -> Iterator[Text]:
 
 def _in_effect(config: RunConfig) -> RunConfig:
     """Apply the amendments of a run that has begun on this machine."""
-    if not any(os.path.exists(path) for path in (run_folder(config), folder_of(config))):
+    if not any(os.path.exists(path) for path in (run_folder(config), hub_folder(config))):
         return config
     from torchtitan_diloco.findings.stored_run import config_in_effect  # slow: imports Arrow
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.milestone_command import SETTING
 from torchtitan_diloco.checkpoint.publishers import runs_at_island
-from torchtitan_diloco.config.folders import LAUNCH_RECORD, island_folder, run_folder
+from torchtitan_diloco.config.folders import LAUNCH_RECORD, hub_folder, island_folder, run_folder
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island, island_configs
 from torchtitan_diloco.config.resolved import Resolved
@@ -33,7 +33,6 @@ from torchtitan_diloco.data.reading.checks import (
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
-from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.net.reachability import ADDRESS_FILE, NO_SPOOL_FOLDER, moved_address, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
@@ -93,7 +92,7 @@ def stored_run(run: Subject) -> Iterator[str]:
             "remove that file, or write its address into the run's file",
         )
     # Most runs that are checked have not begun, and the comparison imports NumPy and an HTTP client.
-    if not any(os.path.exists(path) for path in (folder, folder_of(config), config.transport.token_file)):
+    if not any(os.path.exists(path) for path in (folder, hub_folder(config), config.transport.token_file)):
         return
     from torchtitan_diloco.findings.stored_run import initial_islands, run_findings
 

@@ -18,7 +18,7 @@ from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_checkpoint
 from torchtitan_diloco.checkpoint.rollbacks import newest_request, read_snapshot
 from torchtitan_diloco.config import hf_fields
-from torchtitan_diloco.config.folders import island_folder, run_folder
+from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
 from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.resolved import Resolved
@@ -45,7 +45,7 @@ from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.amended_settings import Amended
 from torchtitan_diloco.findings.hub_defaults import can_ask
 from torchtitan_diloco.findings.model import blank_model
-from torchtitan_diloco.hub.storage.ownership import REQUESTS, folder_of
+from torchtitan_diloco.hub.storage.ownership import REQUESTS
 from torchtitan_diloco.island.resume_rules import (
     LoopLayout,
     require_same_corpora,
@@ -81,7 +81,7 @@ Requests = dict[str, dict[str, Any]]
 
 def hub_state(config: RunConfig) -> dict[str, Any]:
     """Return the manifest of the state of the run's hub; nothing if that is not on this machine."""
-    return stored_manifest(folder_of(config)) if config.transport.traits.uses_hub else {}
+    return stored_manifest(hub_folder(config)) if config.transport.traits.uses_hub else {}
 
 
 def counts_tables(resolved: Resolved) -> bool:
@@ -167,7 +167,7 @@ def _amended(
         adopted = agreed_in(hub["state"])
         entries = hub.get("requests", ())
         with suppress(OSError):  # the hub's folder is on this machine
-            entries = json.loads((folder_of(config) / REQUESTS).read_bytes())
+            entries = json.loads((hub_folder(config) / REQUESTS).read_bytes())
         pending |= {each["id"]: each["changes"] for each in entries if each["status"] == "pending"}
     elif checkpoint and (snapshot := read_snapshot(checkpoint, 0)):
         adopted = agreed_in(snapshot.outer)

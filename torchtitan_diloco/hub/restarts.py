@@ -13,10 +13,10 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
 from torchtitan_diloco.hub.heartbeat import PIPE, SHOW_STACKS, HeartbeatMonitor
-from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.process import die_with_parent
 
@@ -93,7 +93,7 @@ def push_failure(config: RunConfig, why: str) -> None:
     from torchtitan_diloco.net.alert_push import AlertPush
     from torchtitan_diloco.observe.summary.stored import REPORTS
 
-    push = AlertPush(config.alerts, config.job.name, folder_of(config) / REPORTS / "alerts.json")
+    push = AlertPush(config.alerts, config.job.name, hub_folder(config) / REPORTS / "alerts.json")
     push.add("hub_crashed", f"the hub is down, and its restart has failed ({why}); see its log")
     push.close()
 

@@ -17,6 +17,7 @@ from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.command_progress import failure_in, forget_command
 from torchtitan_diloco.checkpoint.milestone_command import LOG, SETTING, following
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
+from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import Resolved, load_again, to_toml
 from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.parsing.expansion import require_expanded
@@ -27,7 +28,7 @@ from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Finding, UserError
-from torchtitan_diloco.hub.storage.ownership import folder_of, set_aside
+from torchtitan_diloco.hub.storage.ownership import set_aside
 from torchtitan_diloco.launcher.alerts import LocalAlerts
 from torchtitan_diloco.launcher.checks import (
     require_chat_files,
@@ -271,7 +272,7 @@ def _prepare_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
             "the hub with an empty hub.dir"
         )
     known = {run_id, config.job.name} if decision.plan is Plan.CONTINUE else {run_id}
-    return set_aside(folder_of(config), known, time.time())
+    return set_aside(hub_folder(config), known, time.time())
 
 
 def _supervise(
@@ -319,10 +320,10 @@ def _supervise(
     )
     # The hub stops with the islands, so this process runs the hub's milestones.command.
     has_milestones = server is not None and config.hub_holds_model and config.milestones.command
-    place = folder_of(config) / milestones.FOLDER
+    place = hub_folder(config) / milestones.FOLDER
     if server is not None and not config.milestones.command:
         forget_command(place)
-    publisher = HubPublisher(folder_of(config), lambda: edges.stop.count)
+    publisher = HubPublisher(hub_folder(config), lambda: edges.stop.count)
     commands = following(config.milestones, publisher) if has_milestones else nullcontext()
     with (
         View(console, islands, header=header, steps=_last_steps(config, request.ranks)) as view,

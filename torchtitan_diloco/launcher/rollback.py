@@ -15,7 +15,7 @@ from torchtitan_diloco.checkpoint.rollbacks import (
     snapshots,
     write_request,
 )
-from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.folders import hub_folder, run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
@@ -25,7 +25,6 @@ from torchtitan_diloco.data.auditing.history import surviving
 from torchtitan_diloco.data.auditing.leased import committed_positions
 from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.launcher.folder import CONFIG, HUB_STATE
 from torchtitan_diloco.net.rollbacks import CANNOT_SKIP, History, RollbackRequest, Target
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -46,7 +45,7 @@ class LocalRollback:
         self._run, self._hub = run, run / HUB_STATE
         if config is not None and not run.is_dir():
             require_expanded(config, [DUMP_FOLDER])
-            self._run, self._hub = run_folder(config), folder_of(config)
+            self._run, self._hub = run_folder(config), hub_folder(config)
         self._islands = island_folders(self._run)
         if not self._islands:
             raise UserError(

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import psutil
 
+from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError, os_reason
-from torchtitan_diloco.hub.storage.ownership import STATE, folder_of
+from torchtitan_diloco.hub.storage.ownership import STATE
 from torchtitan_diloco.outer.merge.cost import merge_s
 from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.planning import resources
@@ -36,7 +37,11 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
 
     config, parameters, cores = scenario.config, scenario.parameters, scenario.merge_threads
     interval_s = (min if config.semi_sync.traits.hub_clock else max)(scenario.compute_times)
-    load, host, folder = hub_load(scenario, interval_s), os.uname().nodename, nearest_there(folder_of(config))
+    load, host, folder = (
+        hub_load(scenario, interval_s),
+        os.uname().nodename,
+        nearest_there(hub_folder(config)),
+    )
     threads = speed.merge_threads()
     merge_cpu_s, merge_wall_s = _merge_times(replace(scenario, merge_threads=threads))
     rows = [
@@ -143,7 +148,7 @@ def _capacity(scenario: Scenario, host: str, folder: Path) -> list[Row]:
     memory = sum(resources.hub_memory(config, parameters).values()) + merge_cost(scenario).nbytes
     total = psutil.virtual_memory().total
     disk, free = sum(resources.hub_disk(config, parameters).values()), shutil.disk_usage(folder).free
-    is_begun = (folder_of(config) / STATE).exists()  # it then uses a part of the space already
+    is_begun = (hub_folder(config) / STATE).exists()  # it then uses a part of the space already
     return [
         _row(
             "memory", host, f"needs {size(memory)} of {size(total)}", "ok" if memory <= total else "fail",

@@ -13,10 +13,11 @@ from pathlib import Path
 
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.commit_marker import DELETED, UNFINISHED
+from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.hub.spool_folders import is_pattern
 from torchtitan_diloco.hub.spool_mirrors import spool_of, uses_rclone
-from torchtitan_diloco.hub.storage.ownership import JOURNAL, REQUESTS, STATE, folder_of
+from torchtitan_diloco.hub.storage.ownership import JOURNAL, REQUESTS, STATE
 
 BACKUP = "diloco-backup.sh"
 OUTSIDE = "outside"
@@ -70,7 +71,7 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
         own_files: The credentials beside the tokens, and the folders of the user's site profiles.
     """
     here = Path.cwd()
-    state = folder_of(run.config)
+    state = hub_folder(run.config)
     kept = _place(state) / milestones.FOLDER
     spools = [Path(folder) for folder in run.config.hub.spools]
     spools += [spool_of(entry, state) for entry in run.config.hub.mirrors]

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 import tomli_w
 
 from torchtitan_diloco.config.defaults import bind_for
+from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.errors import UserError
@@ -25,7 +26,7 @@ from torchtitan_diloco.hub.setup.folder import (
     HubFolder,
     new_token,
 )
-from torchtitan_diloco.hub.storage.ownership import folder_of, owner_of
+from torchtitan_diloco.hub.storage.ownership import owner_of
 from torchtitan_diloco.net.auth_tokens import OPERATOR, READER
 from torchtitan_diloco.net.reachability import needs_hub
 
@@ -122,7 +123,7 @@ class RunHubFolder(HubFolder):
         except (OSError, ValueError, LookupError, TypeError):
             return
         config, owner = self._run.config, owner_of(state)
-        if owner and owner.name == config.job.name and state.resolve() != folder_of(config).resolve():
+        if owner and owner.name == config.job.name and state.resolve() != hub_folder(config).resolve():
             raise UserError(
                 f"hub.dir: the hub of {CONFIG} keeps this run's state in {state}; set hub.dir to that folder in "
                 f"{self._run.path}"

@@ -5,7 +5,6 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.store.hub_terms import STATE
@@ -33,11 +32,6 @@ class Owner:
 
     run_id: str
     name: str
-
-
-def folder_of(config: RunConfig) -> Path:
-    """Return the folder of the hub's durable state."""
-    return Path(config.hub.dir or Path(config.job.dump_folder) / config.job.name / "syncer")
 
 
 def owner_of(folder: Path) -> Owner | None:
