@@ -10,7 +10,6 @@ import pytest
 
 from tests.helpers.doc_pages import blocks
 from torchtitan_diloco import findings
-from torchtitan_diloco.config import edition
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.findings import checks
 

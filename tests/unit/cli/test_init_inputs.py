@@ -17,7 +17,7 @@ from torchtitan_diloco import api, findings
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import recipes
-from torchtitan_diloco.config import edition, hf_config
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.validation.tuning import interval_notes
 from torchtitan_diloco.data.reading.run_sources import open_sources

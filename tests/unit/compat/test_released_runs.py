@@ -27,7 +27,6 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import register_transport
 from torchtitan_diloco.findings.stored_run import run_findings
-from torchtitan_diloco.island.edition_change import require_stored_settings
 from torchtitan_diloco.outer.codec.registry import register_codec
 from torchtitan_diloco.outer.names import add
 from torchtitan_diloco.outer.optim.registry import register_outer_optimizer

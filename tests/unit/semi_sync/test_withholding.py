@@ -8,7 +8,7 @@ from harness.events import events
 from harness.guarded_runs import ADAPTIVE, Case, GuardedSite, Island, run
 from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
-from tests.unit.config.test_edition import SHORT
+from tests.unit.config.test_defaults import SHORT
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.data.auditing.run_audit import audit_run

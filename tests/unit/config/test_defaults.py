@@ -7,7 +7,7 @@ import pytest
 from torchtitan_diloco import findings
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import recipes
-from torchtitan_diloco.config import edition, support
+from torchtitan_diloco.config import defaults, support
 from torchtitan_diloco.config.load import ConfigError, agreement, load_config, to_toml
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -53,14 +53,14 @@ def test_a_short_hub_file_starts_alone_and_shows_the_origin(capsys):
 
 def test_a_file_without_an_edition_has_the_keys_own_defaults():
     config = load(HUB, number=None).config
-    assert [key for key in edition.KEYS if get(config, key) != get(RunConfig(), key)] == []
+    assert [key for key in defaults.KEYS if get(config, key) != get(RunConfig(), key)] == []
     assert config.data.sources[0].bos == "always"
 
 
 def test_the_model_the_inner_optimizer_and_the_schedule_are_the_users():
     assert not [
         key
-        for key in edition.KEYS
+        for key in defaults.KEYS
         if key.startswith(("model.", "optimizer.", "lr_scheduler.", "training.", "loss."))
     ]
 
