@@ -1,16 +1,14 @@
 """Record the interface and stored files of a release in tests/unit/compat/released/COMMIT/.
 
-    mkdir ../release && git archive 0724af7 | tar -x -C ../release
-    .venv/bin/python scripts/record_release.py 0724af7 ../release
+    mkdir ../release && git archive b2b770fb | tar -x -C ../release
+    .venv/bin/python scripts/record_release.py b2b770fb ../release
 
-The code of that checkout produces everything, so this script uses the import paths of the first release. Add the commit to
-`interface.RELEASES` afterwards.
+The code of that checkout produces everything, through the scenarios in tests/unit/compat. Record a release before a later
+change renames what they import. Add the commit to `interface.RELEASES` afterwards.
 
-api.json maps each module to its public names. A string is a function's parameters (see `interface.parameters`), and an
-object is a class. "(values)" lists constants, fields and properties, "()" is the constructor, and "(abstract)" lists the
-methods that a subclass must define. Up to 0.3.0 it has every public name, and after that only those that the release's
-docs/guides/extending.md lists, with their members. titan_04_names.json has the names in titan/v04, which TorchTitan 0.3
-cannot import.
+api.json maps each module to its names in the release's docs/guides/extending.md. A string is a function's parameters (see
+`interface.parameters`), and an object is a class. "(values)" lists constants, fields and properties, "()" is the
+constructor, and "(abstract)" lists the methods that a subclass must define.
 """
 
 import argparse
@@ -29,15 +27,14 @@ import socket
 import sys
 import tempfile
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 from unittest import mock
 
 ROOT = Path(__file__).resolve().parent.parent
 RELEASED = ROOT / "tests/unit/compat/released"
-ALL_NAMES = ("3be8548", "0724af7", "20a7717")
-"""The releases that promised every public name."""
+PARTS = ("interface", "archives", "values", "clusters", "resumes")
 FILES = ("tiny.toml", "text.txt", "tokenizer/*", "corpus/**/*", "spool/**/*", "outputs/tiny/**/*")
 STARTING_FILES = ("recipes/*", "notes.*", "notes-tokenizer-*/*")
 CONFIG = """\
@@ -113,34 +110,17 @@ def supported_api(page: Path) -> dict[str, Any]:
 def record_interface(release: Path, output: Path) -> None:
     from tests.unit.compat import interface
     from torchtitan_diloco.cli import COMMANDS
-    from torchtitan_diloco.config.schema import RunConfig
-    from torchtitan_diloco.outer.names import SHIPPED
+    from torchtitan_diloco.config.schema.run import RunConfig
+    from torchtitan_diloco.outer.registry import SHIPPED
     from torchtitan_diloco.sites.schema import Site
     from torchtitan_diloco.train import import_trainer
 
     import_trainer()
-    api, adapter = {}, {}
-    for file in sorted(release.glob("torchtitan_diloco/**/*.py")):
-        if file.parent.name == "v04":
-            adapter[str(file.relative_to(release))] = sorted(
-                interface.public_names(ast.parse(file.read_text()))
-            )
-        elif file.stem != "__main__":
-            name = ".".join(file.relative_to(release).with_suffix("").parts).removesuffix(".__init__")
-            module = importlib.import_module(name)
-            assert module.__file__ == str(file), f"{name} was not imported from the release"
-            api[name] = describe(module, ast.parse(file.read_text()))
-    if output.name not in ALL_NAMES:
-        guide = release / "docs/guides/extending.md"
-        # Before 0.6.0, the guides had no folder of their own.
-        api = supported_api(guide if guide.exists() else release / "docs" / guide.name)
-    write(output, "api", api)
-    if adapter and output.name in ALL_NAMES:
-        write(output, "titan_04_names", adapter)
+    write(output, "api", supported_api(release / "docs/guides/extending.md"))
     write(output, "commands", {command: interface.flags(command) for command in COMMANDS})
     write(output, "run_settings", interface.settings(RunConfig))
     write(output, "site_settings", interface.settings(Site))
-    write(output, "routes", interface.routes(Path("worker")))
+    write(output, "routes", {"hub": interface.hub_routes()})
     sites = sorted(file.stem for file in release.glob("torchtitan_diloco/sites/*.toml"))
     write(output, "names", {"sites": sites, "choices": SHIPPED})
     schema = runpy.run_path(str(release / "tests/helpers/event_schema.py"))
@@ -168,9 +148,9 @@ def store_runs() -> None:
     """Make one run with the `run` command over a hub, and one over a spool whose messages are kept."""
     from tests.unit.compat import scenario
     from torchtitan_diloco.cli import run
-    from torchtitan_diloco.cli.local.command import Launch, torchrun_command
-    from torchtitan_diloco.cli.local.launch import Edges
-    from torchtitan_diloco.hub.spool_files import Outbox
+    from torchtitan_diloco.launcher.command import Launch, torchrun_command
+    from torchtitan_diloco.launcher.launch import Dependencies
+    from torchtitan_diloco.net.spool_files import Outbox
 
     def command(launch: Launch) -> list[str]:
         return [
@@ -189,7 +169,7 @@ def store_runs() -> None:
             "tiny.toml", "spooled", "--job.name", "spooled", "--training.steps", "4", "--transport.kind", "spool",
             "--transport.dir", "spool", "--transport.token_file", "token",
         )  # fmt: skip
-    if run.main(["tiny.toml", "--max-restarts", "0"], Edges(command=command)) != 0:
+    if run.main(["tiny.toml", "--max-restarts", "0"], Dependencies(command=command)) != 0:
         raise SystemExit("the run failed")
 
 
@@ -221,36 +201,60 @@ def archive(release: Path, target: Path, patterns: tuple[str, ...]) -> None:
             packed.writestr(zipfile.ZipInfo(str(file)), content, zipfile.ZIP_DEFLATED)
 
 
+@contextlib.contextmanager
+def unpacked(output: Path) -> Iterator[None]:
+    with scratch():
+        for file in output.glob("*.zip"):
+            with zipfile.ZipFile(file) as packed:
+                packed.extractall()
+        yield
+
+
+def record_archives(release: Path, output: Path) -> None:
+    from tests.unit.compat import formats, formats_0_3, formats_0_4, formats_0_5
+
+    store_runs()
+    archive(release, output / "stored.zip", FILES)
+    for module in (formats, formats_0_3, formats_0_4, formats_0_5):
+        module.store()
+        archive(release, output / f"{module.__name__.rpartition('.')[2]}.zip", module.FILES)
+    store_starting_files()
+    archive(release, output / "starting.zip", STARTING_FILES)
+
+
 def record_values(output: Path) -> None:
-    """Record what the release reads from the archive, and how it trains on from there."""
-    from tests.unit.compat import scenario
+    """Record what the release reads from the archives, and how it trains on from there."""
+    from tests.unit.compat import formats, formats_0_3, formats_0_4, formats_0_5, scenario
 
+    functions = [
+        *scenario.READERS.values(), scenario.resume, scenario.train_with_plugin, scenario.train_with_minimal_method,
+        *formats.READERS.values(), formats.resume_sharded, formats.resume_gossip,
+        *formats_0_3.READERS.values(), formats_0_3.resume_leased, formats_0_3.resume_sparse,
+        *formats_0_4.READERS.values(), *formats_0_4.RESUMES.values(),
+        *formats_0_5.READERS.values(), formats_0_5.resume_runs_of_0_5,
+    ]  # fmt: skip
     values = {}
-    runs = (scenario.resume, scenario.train_with_plugin, scenario.train_with_minimal_method)
-    functions = [*scenario.READERS.values(), *runs]
-    if (output / "formats.zip").exists():
-        from tests.unit.compat import formats
-
-        functions += [*formats.READERS.values(), formats.resume_sharded, formats.resume_gossip]
-    if (output / "formats_0_3.zip").exists():
-        from tests.unit.compat import formats_0_3
-
-        functions += [*formats_0_3.READERS.values(), formats_0_3.resume_leased, formats_0_3.resume_sparse]
-    if (output / "formats_0_4.zip").exists():
-        from tests.unit.compat import formats_0_4
-
-        functions += [*formats_0_4.READERS.values(), *formats_0_4.RESUMES.values()]
-    if (output / "formats_0_5.zip").exists():
-        from tests.unit.compat import formats_0_5
-
-        functions += [*formats_0_5.READERS.values(), formats_0_5.resume_runs_of_0_5]
     for function in functions:
-        with scratch():
-            for file in output.glob("*.zip"):
-                with zipfile.ZipFile(file) as packed:
-                    packed.extractall()
+        with unpacked(output):
             values[function.__name__] = function()
     write(output, "values", values)
+
+
+def record_clusters(release: Path, output: Path, names: Sequence[str]) -> None:
+    from tests.unit.compat import clusters, scenario
+
+    with scratch():
+        write_inputs(scenario.VOCAB)
+        clusters.store(names)
+        archive(release, output / "clusters.zip", clusters.FILES)
+
+
+def record_resumes(output: Path, names: Sequence[str]) -> None:
+    """Record how the release resumes the runs of ``record_clusters``."""
+    from tests.unit.compat import clusters
+
+    with unpacked(output):
+        write(output, "clusters", {name: clusters.resume(name) for name in names})
 
 
 @contextlib.contextmanager
@@ -265,9 +269,8 @@ def main() -> None:
     )
     parser.add_argument("commit", help="short hash, which names the output folder")
     parser.add_argument("release", type=Path, help="checkout of the released commit")
-    parser.add_argument(
-        "--keep-archive", action="store_true", help="record values from the existing archives"
-    )
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="record only these")
+    parser.add_argument("--runs", nargs="+", help="in the last two parts, record only these")
     options = parser.parse_args()
     release = options.release.resolve()
     if not (release / "torchtitan_diloco").is_dir():
@@ -284,37 +287,22 @@ def main() -> None:
             GLOO_SOCKET_IFNAME="lo",
             XDG_CACHE_HOME=os.path.abspath("cache"),
         )
-        record_interface(release, output)
         sys.path.append(str(ROOT / "tests/unit/compat/plugin"))
-        if (script := release / "slurm/island.sbatch").exists() and output.name not in ALL_NAMES[:2]:
-            shutil.copyfile(script, output / script.name)
-        if not options.keep_archive:
-            store_runs()
-            archive(release, output / "stored.zip", FILES)
-            if options.commit != "3be8548":
-                from tests.unit.compat import formats
+        import torchtitan_diloco
+        from tests.unit.compat import clusters
 
-                formats.store()
-                archive(release, output / "formats.zip", formats.FILES)
-            if options.commit not in ("3be8548", "0724af7"):
-                from tests.unit.compat import formats_0_3
-
-                formats_0_3.store()
-                archive(release, output / "formats_0_3.zip", formats_0_3.FILES)
-            if options.commit not in ALL_NAMES:
-                from tests.unit.compat import formats_0_4
-
-                formats_0_4.store()
-                archive(release, output / "formats_0_4.zip", formats_0_4.FILES)
-            if options.commit not in (*ALL_NAMES, "9c3d9bf2"):
-                from tests.unit.compat import formats_0_5
-
-                formats_0_5.store()
-                archive(release, output / "formats_0_5.zip", formats_0_5.FILES)
-            if options.commit not in (*ALL_NAMES, "9c3d9bf2", "a70d58ec"):
-                store_starting_files()
-                archive(release, output / "starting.zip", STARTING_FILES)
-        record_values(output)
+        assert Path(torchtitan_diloco.__file__).is_relative_to(release), "the release was not imported"
+        if "interface" in options.parts:
+            record_interface(release, output)
+            shutil.copyfile(release / "slurm/island.sbatch", output / "island.sbatch")
+        if "archives" in options.parts:
+            record_archives(release, output)
+        if "values" in options.parts:
+            record_values(output)
+        if "clusters" in options.parts:
+            record_clusters(release, output, options.runs or clusters.RUNS)
+        if "resumes" in options.parts:
+            record_resumes(output, options.runs or clusters.RUNS)
 
 
 if __name__ == "__main__":
