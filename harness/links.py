@@ -91,7 +91,7 @@ class Connection:
                 case ["state", key, name]:
                     return hub.handshake.snapshots.tensor(key, name)
                 case ["log", key]:
-                    return hub.log.payload(key)
+                    return hub.run.log.payload(key)
                 case [_, slot, _]:
                     return hub.payload(self._member, int(slot))
 

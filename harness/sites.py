@@ -144,7 +144,7 @@ class Site:
             return "killed"
         finally:
             with suppress(ValueError):
-                self.network.clients.remove(method.transport)
+                self.network.clients.remove(method.session.transport)
             setup.trace.close()
             if setup.ledger:
                 setup.ledger.close()

@@ -148,9 +148,9 @@ def route(hub: Hub, member: Member, path: str, body: Any) -> Any:
             entries = [{"record": e.record.to_json(), "at": f"/log/{e.parent}"} for e in found or ()]
             return {"entries": found and entries}
         case ["slots", _, "header"]:
-            return hub.slots.announce(member, Header.from_json(body))
+            return hub.announce(member, Header.from_json(body))
         case ["slots", number, request]:
-            return getattr(hub.slots, request)(member, int(number))
+            return getattr(hub, request)(member, int(number))
     raise ValueError(path)
 
 
@@ -185,7 +185,7 @@ class VirtualLink:
         kind, name = path.split("/")[1:3]
         share = self._transfer(path, "up", self._client.upload_s(int(name))) if kind == "slots" else 1.0
         hub, member, end = self._hub, self._member, int(share * data.nbytes)
-        upload = hub.slots.upload(member, int(name)) if kind == "slots" else hub.bring(member, name)
+        upload = hub.upload(member, int(name)) if kind == "slots" else hub.bring(member, name)
         if end > (start := min(ranges)[0]):
             upload.data.copy_(data)
             upload.add(0, end)
@@ -201,7 +201,7 @@ class VirtualLink:
             raise WouldBlock
         else:
             data = (
-                self._hub.log.payload(*names)
+                self._hub.run.log.payload(*names)
                 if kind == "log"
                 else self._hub.payload(self._member, int(names[0]))
             )

@@ -76,7 +76,7 @@ class VirtualRun:
                 self.network.clock.spawn(partial(self._train, i))
             self.network.clock.run(100 * self.steps, lambda: not self._running)
         if self._running:
-            raise TimeoutError(f"the run is stuck at slot {self.hub.state.slot}")
+            raise TimeoutError(f"the run is stuck at slot {self.hub.run.state.slot}")
         return self
 
     def _train(self, i: int) -> None:

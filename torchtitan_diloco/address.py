@@ -1,7 +1,6 @@
 """Choose an address that peers can reach, without guessing from the host name."""
 
 import ipaddress
-import logging
 import os
 import socket
 from collections.abc import Iterable
@@ -12,8 +11,6 @@ from urllib.parse import SplitResult, urlsplit
 import psutil
 
 from torchtitan_diloco.errors import UserError
-
-logger = logging.getLogger(__name__)
 
 
 def advertised(setting: str, lighthouse: str) -> str:

@@ -103,10 +103,10 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
         comparisons = [event for island in Path(folder).iterdir() for event in events(island, "comparison")]
     if not all(site.done for site in sites):
         raise TimeoutError(
-            f"{run.arm.name}: the run has not ended; its hub is at slot {network.hub.state.slot}"
+            f"{run.arm.name}: the run has not ended; its hub is at slot {network.hub.run.state.slot}"
         )
     weights = {name: torch.empty_like(tensor) for name, tensor in learners[0].weights.items()}
-    for fragment, state in zip(sites[0].method.fragments, network.hub.state.states, strict=True):
+    for fragment, state in zip(sites[0].method.fragments, network.hub.run.state.states, strict=True):
         for piece, values in fragment.views(state.anchor):
             weights[piece.spec.name][piece.start : piece.stop] = values
     tokens = total(site.method.token_account.counts() for site in sites)

@@ -47,7 +47,7 @@ def found(run: dict[str, Any], number: int, rank: int, folder: Path) -> dict[str
             tensor.fill_(run["values"][number])
     if slots and island.group.is_gateway:
         anchors = [torch.full((f.numel,), run["values"][number]) for f in method.fragments]
-        method.outer = method.run_entry.gateway.initial_state(anchors)
+        method.session.outer = method.run_entry.gateway.initial_state(anchors)
         for slot in range(slots):
             still = Merged.of(torch.zeros(method.fragments[0].numel))
             advance = method.outer.outer_step(0, slot)(still)

@@ -136,8 +136,8 @@ class Cluster:
         take = method.run_entry.load
 
         def met() -> bool:
-            assert isinstance(method.transport, TurnsTransport)
-            epoch = method.transport.protocol.epoch
+            assert isinstance(method.session.transport, TurnsTransport)
+            epoch = method.session.transport.protocol.epoch
             return epoch is not None and len(epoch.members) >= self.founders
 
         def entered(*arguments: Any) -> int:

@@ -80,7 +80,7 @@ class Learner:
 
     def restore(self, state: OuterState) -> None:
         """Restore this state and set the weights to its anchors."""
-        self.method.outer = state.copy()
+        self.method.session.outer = state.copy()
         for fragment, held in zip(self.method.fragments, state.states, strict=True):
             self.method.parameters.scatter(fragment, held.anchor)
         self.method.next_slot = state.slot
@@ -105,8 +105,8 @@ class Learner:
 
     @property
     def transport(self) -> TurnsTransport:
-        assert isinstance(self.method.transport, TurnsTransport)
-        return self.method.transport
+        assert isinstance(self.method.session.transport, TurnsTransport)
+        return self.method.session.transport
 
     def events(self, kind: str) -> list[dict[str, Any]]:
         written = events(self.folder / f"island-{self.island}", kind)

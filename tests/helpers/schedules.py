@@ -201,7 +201,7 @@ class Actor:
 
     def enter(self, checkpoint: "tuple[Any, ...] | None") -> None:
         sim, method = self.sim, self.method
-        method.outer = method.run_entry.gateway.initial_state(
+        method.session.outer = method.run_entry.gateway.initial_state(
             [whole(self.weights.present(f)) for f in method.fragments]
         )
         self.since = [[] for _ in method.fragments]
@@ -219,7 +219,9 @@ class Actor:
 
     def forget(self) -> None:
         """Clear the sample records of fragments that were applied or copied from peers."""
-        self.since = [ids if steps else [] for ids, steps in zip(self.since, self.method.steps, strict=True)]
+        self.since = [
+            ids if steps else [] for ids, steps in zip(self.since, self.method.counters.steps, strict=True)
+        ]
 
     def offer(self, fragment: int) -> int:
         """Record the next offer's samples and return its serial."""
@@ -248,7 +250,7 @@ class Actor:
         if sim.random.random() < sim.poison and self.pending:
             self.weights.local[0] = float("nan")
         serial = self.offer(method.clock.fragment_of(method.outer.slot))
-        method.tokens = [serial << (SERIAL_BITS * self.island)] * len(method.fragments)
+        method.counters.tokens = [serial << (SERIAL_BITS * self.island)] * len(method.fragments)
         method.send(method.outer.slot)
 
     def poll(self) -> None:
@@ -405,7 +407,7 @@ class Schedule:
         )  # fmt: skip
         method = DiLoCo(setup)
         method.retry_s = 0.0
-        make(method.wire.merge)
+        make(method.session.wire.merge)
         actor = Actor(self, island, incarnation, feed, weights, method, transport[0], ledger)
         self.actors[island] = actor
         self.every.append(actor)

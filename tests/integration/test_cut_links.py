@@ -111,8 +111,8 @@ class CutIsland:
 
     @property
     def transport(self) -> GlooTransport:
-        assert isinstance(self.method.transport, GlooTransport)
-        return self.method.transport
+        assert isinstance(self.method.session.transport, GlooTransport)
+        return self.method.session.transport
 
     @torch.no_grad()
     def train(self) -> None:

@@ -165,7 +165,7 @@ def test_a_job_continues_without_a_node_that_fails_preflight_even_under_export_n
     )
 
 
-@pytest.mark.parametrize("release", ["20a7717", "9c3d9bf2", "a70d58ec", "cb09e22f", "9ec6c6a7", "cf978b87"])
+@pytest.mark.parametrize("release", ["9c3d9bf2", "a70d58ec", "cb09e22f", "9ec6c6a7", "cf978b87", "b2b770fb"])
 def test_a_copy_of_the_released_script_still_trains(login: LoginNode, release: str) -> None:
     script = REPO / "tests/unit/compat/released" / release / "island.sbatch"
     # These scripts never worked where squeue prints a banner and the user's defaults hide the job.

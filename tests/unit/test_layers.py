@@ -13,8 +13,6 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.version import Version
 
-from torchtitan_diloco._compat import MOVED
-
 PACKAGE = "torchtitan_diloco"
 ROOT = Path(__file__).parents[2] / PACKAGE
 
@@ -65,7 +63,6 @@ RANK = {
     "standalone": 1,
     "units": 1,
     "__init__": 1,
-    "_compat": 0,
 }
 SIDE = {"assets", "data", "checkpoint", "config", "observe"}
 # The modules through which lower layers may ask TorchTitan.
@@ -208,16 +205,6 @@ def test_only_the_adapter_imports_torchtitan():
         if any(starts_with(i.name, ("torchtitan",)) for i in items)
     }
     assert importers <= {"titan", "train", "trainer"}
-
-
-def test_the_package_uses_no_released_alias():
-    aliases = {name for old in MOVED if find_module(name := f"{PACKAGE}.{old}") is None}
-    assert [
-        (m, i.name)
-        for m, items in IMPORTS.items()
-        for i in items
-        if {i.name, i.name.rpartition(".")[0]} & aliases
-    ] == []
 
 
 def declared_requirements() -> dict[str, Requirement]:

@@ -20,22 +20,17 @@ from torchtitan_diloco.config.schema.fields import items
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.paths import files_below
+from torchtitan_diloco.store.migrations.starting_file import text_of_0_6
 
 _TRAINED_TOKENIZER = re.compile(r"(?<=-tokenizer-)[0-9a-f]{8}$")
 """The digest in the name of a tokenizer that `init` has trained. It depends on the release of ``tokenizers``."""
 
 
 def is_earlier_starting_file(file: Path, text: str, recipe: str) -> bool:
-    """Return whether `init` of 0.6.0 wrote ``file`` for this text from the TOML ``recipe``. That run must resume."""
+    """Return whether an earlier `init` wrote ``file`` for this text from the TOML ``recipe``. That run must resume."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
         written = tomllib.loads(file.read_text(encoding="utf-8"))
-        description = tomllib.loads(recipe)["job"]["description"].replace("the bundled text", "your text")
-        if written["job"]["description"] != description:
-            return False
-        (source,) = written["data"]["sources"]
-        return source["path"].endswith("-bpe2048-128") and source["prepare_from"] == as_written(
-            os.path.expanduser(text)
-        )
+        return text_of_0_6(written, tomllib.loads(recipe)) == as_written(os.path.expanduser(text))
     return False
 
 

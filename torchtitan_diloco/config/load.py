@@ -39,7 +39,8 @@ from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError, Problems
 from torchtitan_diloco.config.validation.lighthouse import founder_notes
-from torchtitan_diloco.config.validation.rules import WORLD, broken_ranges, broken_relations
+from torchtitan_diloco.config.validation.ranges import broken_ranges
+from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.defaults import RunDefaults

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from torchtitan_diloco.outer.plugin_options import require_dataclass
-from torchtitan_diloco.outer.registry import TRANSPORT, import_plugin, is_replaced_method
+from torchtitan_diloco.outer.registry import TRANSPORT, import_plugin
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -103,7 +103,7 @@ declare_transport("spool", TransportTraits(hub_files=True))
 
 
 def method_traits(name: str) -> MethodTraits:
-    return METHODS[name] if name in METHODS and not is_replaced_method(name) else MethodTraits()
+    return METHODS.get(name, MethodTraits())
 
 
 def transport_traits(name: str) -> TransportTraits:

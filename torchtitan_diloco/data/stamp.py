@@ -24,7 +24,7 @@ from torchtitan_diloco.data.manifest import FILE_NAME, Manifest, load_manifest, 
 from torchtitan_diloco.data.mapping import reading
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError
-from torchtitan_diloco.paths import cache_folder as cache_folder  # a released name
+from torchtitan_diloco.paths import cache_folder
 
 logger = logging.getLogger(__name__)
 _FORMAT = 1

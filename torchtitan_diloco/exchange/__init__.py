@@ -7,11 +7,8 @@ from torchtitan_diloco.exchange.transport import (
     MakeTransport,
     Merge,
     Transport,
-    register_transport,
     transport_class,
 )
-
-__all__ = ["Transport", "find_transport", "make_transport", "register_transport"]
 
 
 def find_transport(kind: str) -> MakeTransport:

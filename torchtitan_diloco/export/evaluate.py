@@ -32,28 +32,14 @@ logger = logging.getLogger(__name__)
 POSITIONS = "dataloader.positions"
 
 
-def evaluate(
+def evaluate_mixture(
     checkpoint: Checkpoint, config: RunConfig, data: HeldOutSet, batch_size: int, limit: int | None = None
-) -> tuple[float, int]:
-    """Return the mean loss over at most ``limit`` sequences of ``data``, and the number of tokens.
+) -> tuple[Score, dict[str, Score]]:
+    """Return the mean loss and the number of tokens of at most ``limit`` sequences, in all and for each source.
 
     Raises:
         UserError: The checkpoint or the data is damaged, or does not match ``config``.
     """
-    return evaluate_mixture(checkpoint, config, data, batch_size, limit)[0]
-
-
-def evaluate_sources(
-    checkpoint: Checkpoint, config: RunConfig, data: HeldOutSet, batch_size: int, limit: int | None = None
-) -> dict[str, Score]:
-    """Like `evaluate`, for each source in the sample."""
-    return evaluate_mixture(checkpoint, config, data, batch_size, limit)[1]
-
-
-def evaluate_mixture(
-    checkpoint: Checkpoint, config: RunConfig, data: HeldOutSet, batch_size: int, limit: int | None = None
-) -> tuple[Score, dict[str, Score]]:
-    """Return the results of `evaluate` and `evaluate_sources`."""
     cpu.install()
     trained = TrainedModel.of(checkpoint, config)
     for note in trained.notes(config):

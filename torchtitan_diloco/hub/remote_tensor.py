@@ -14,7 +14,6 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.state import OuterState
 
 
 class Handle:
@@ -51,11 +50,6 @@ def digest_of(tensor: torch.Tensor) -> str:
 def place_of(tensor: torch.Tensor) -> str:
     """Return the tensor's URL at a worker, or "" if this process serves it."""
     return tensor.handle.place if isinstance(tensor, RemoteTensor) else ""
-
-
-def last_read(state: OuterState) -> float:
-    """Return the monotonic time at which an island last read part of the state from a worker."""
-    return last_read_of(state.tensors().values())
 
 
 def last_read_of(tensors: Iterable[torch.Tensor]) -> float:

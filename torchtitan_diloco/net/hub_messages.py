@@ -34,7 +34,6 @@ from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, avera
 from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM, changed, identity_in
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.merge.merger import Merger
-from torchtitan_diloco.outer.merge.weighted_mean import Weight
 from torchtitan_diloco.outer.moments import MomentSchedule
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
@@ -43,6 +42,7 @@ from torchtitan_diloco.outer.plugin_options import options_in
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Shape, installed, require_outer_optimizer
 from torchtitan_diloco.outer.schema import LARGEST, convert
+from torchtitan_diloco.outer.shares import Weight
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import FragmentState, OuterState
 from torchtitan_diloco.outer_factory import (

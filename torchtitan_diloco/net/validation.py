@@ -1,14 +1,12 @@
 """Validate the structure of messages before they reach the hub."""
 
 import json
-from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import msgspec
 
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.description import parse_description
-from torchtitan_diloco.outer.schema import LARGEST
 
 DEEPEST = 16  # maximum nesting depth
 
@@ -49,14 +47,6 @@ def children(value: Any) -> list[Any]:
     if isinstance(value, dict):
         return list(value.values())
     return value if isinstance(value, list) else []
-
-
-def natural(data: Mapping[str, Any], name: str) -> int:
-    """Raises RequestError unless it is a natural number."""
-    value = data.get(name)
-    if type(value) is not int or not 0 <= value < LARGEST:
-        raise RequestError("malformed", f"{name} is {value!r}")
-    return value
 
 
 def whole(text: str, name: str) -> int:

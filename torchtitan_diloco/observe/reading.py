@@ -198,9 +198,6 @@ class IslandFigures:
     """The run's token budget and its merged tokens, if it has a budget."""
     _gap_s: float = 0.0
     """Seconds between the latest two `inner` events of this incarnation; 0 before there are two."""
-    _counted: int = 0
-    _step_tokens: int = 0
-    """Like `_counted`, an unused argument of the released constructor."""
     _builder: SummaryBuilder = field(
         default_factory=lambda: SummaryBuilder(0), init=False, repr=False, compare=False
     )

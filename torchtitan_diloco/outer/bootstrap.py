@@ -1,11 +1,8 @@
 """Decide when islands may bootstrap a new run. Islands that see the same members reach the same decision."""
 
 from collections.abc import Mapping, Sequence
-from typing import Literal
 
 from torchtitan_diloco.outer.rollback import unpack
-
-Rule = Literal["wait_all", "majority", "any"]
 
 
 def least(rule: str, islands: int) -> int:

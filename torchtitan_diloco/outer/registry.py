@@ -48,8 +48,6 @@ Shape = Literal["constant", "linear", "cosine"]
 EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE, OUTER, MERGE})
 """Settings whose names third parties can add to."""
 
-_FREE_IN_0_1 = ("decoupled", "gossip")
-"""Built-in methods whose names a plug-in for release 0.1 may use. The plug-in takes precedence."""
 
 _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
 _modules: dict[tuple[str, str], str] = {}
@@ -86,7 +84,7 @@ class Registry(Generic[Entry]):
 
     def find(self, name: str) -> Entry:
         """Return an entry, importing its plug-in if necessary. The error for an unknown name lists the known ones."""
-        if name not in self.entries or (self._setting == METHOD and is_replaced_method(name)):
+        if name not in self.entries:
             load_declared(self._setting, name)
         if name not in self.entries:
             known = ", ".join(sorted(self.entries))
@@ -114,11 +112,6 @@ def is_known(setting: str, name: str) -> bool:
         return True
     # Scanning the installed packages is slow, so do it only for unknown names.
     return setting in EXTENSIBLE and (name in _added[setting] or name in _declared(setting))
-
-
-def is_replaced_method(name: str) -> bool:
-    """Whether a plug-in replaces the built-in method of this name."""
-    return name in _FREE_IN_0_1 and (name in _added[METHOD] or name in installed(METHOD))
 
 
 def installed(setting: str) -> dict[str, str]:

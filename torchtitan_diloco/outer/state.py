@@ -19,12 +19,12 @@ from torchtitan_diloco.outer.description import (
     FORMAT,
     FragmentDescription,
     StateDescription,
+    agreed_in,
     amendments_of,
     extra_names,
     leases_of,
     parse_description,
 )
-from torchtitan_diloco.outer.description import agreed_in as agreed_in
 from torchtitan_diloco.outer.digest import Checksum, digest, is_finite, link
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
@@ -44,7 +44,8 @@ from torchtitan_diloco.outer.moments import MOMENTS
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.offload import offload
 from torchtitan_diloco.outer.optim.average import Average
-from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
 from torchtitan_diloco.outer.origin import (
     Origin,
     Takeover,

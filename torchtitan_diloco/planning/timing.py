@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.config.validation.codec import SPARSE
-from torchtitan_diloco.outer.merge.cost import RDA_S
 from torchtitan_diloco.outer.stretch import GAIN, longest_gap
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.planning.fabric import FABRIC
@@ -45,8 +44,6 @@ HASH_S = 0.6e-9
 """Seconds per parameter for XXH3 on a Xeon. The gateways hash one after another, so more of them do not help."""
 SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
 """The same for top-k codecs with error feedback, at a density of a few percent."""
-RULE_S = RDA_S
-"""Kept for programs written against earlier versions; use `planning.merging.merge_cost`."""
 GOOD_UTILIZATION = 0.95
 
 MERGE_RULE, HUB_CPU = "merge rule", "hub CPU"

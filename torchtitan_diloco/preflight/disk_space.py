@@ -21,14 +21,6 @@ from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Folder, Site
 from torchtitan_diloco.units import size
 
-BYTES_A_PARAMETER = 20
-"""Kept for programs written against release 0.1; use `planning.resources.checkpoint_size`."""
-
-
-def parameters(config: RunConfig) -> float:
-    """Return the model's parameter count; see `parameter_count`."""
-    return float(parameter_count(config))
-
 
 def disk_space_probe(config: RunConfig) -> Probe:
     """Check space for ``checkpoint.keep_latest_k`` checkpoints plus the one being written."""

@@ -27,8 +27,6 @@ from torchtitan_diloco.preflight.toolchain import toolchain_probe
 from torchtitan_diloco.titan.version import installed
 from torchtitan_diloco.units import size
 
-OUTER_BYTES = {True: 32, False: 18}
-"""Kept for programs written against release 0.1; use `planning.resources.gateway_memory`."""
 NO_LIBRARY = 12
 """Exit code of nvidia-smi: a container without the driver's library."""
 AGAIN_S = 2.0

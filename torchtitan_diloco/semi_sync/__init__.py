@@ -26,5 +26,4 @@ __all__ = [
     "method_class",
     "none",
     "register_semi_sync",
-    "sync",  # the released path, served by _compat
 ]

@@ -22,7 +22,6 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, SEAL, complete_checkpoints
-from torchtitan_diloco.checkpoint.commit_marker import checkpoints as checkpoints  # a released name
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.checkpoint.rollbacks import DISCARDED
 from torchtitan_diloco.errors import UserError

@@ -83,10 +83,6 @@ class Verdict(NamedTuple):
     def is_rejected(self) -> bool:
         return self.action == "reject"
 
-    def __bool__(self) -> bool:
-        """Return ``is_rejected``, which is what ``check_loss`` returned to subclasses of ``DiLoCo`` in 0.4.0."""
-        return self.is_rejected
-
 
 def transition(stage: Stage, steps_left: int, rise: float, margin: float, can_wait: bool) -> Stage:
     """Return the stage after a comparison found the loss ``rise`` above the anchors'.
@@ -213,11 +209,6 @@ class LossGuard:
         if self._stage in (Stage.WAITING, Stage.PROBATION):  # a resumed wait may get no step to end it with
             return Verdict("withhold")
         return Verdict("send", vouched=self._vouched_steps > 0)
-
-    # Subclasses of ``DiLoCo`` that were written for 0.4.0 read the verdict through these.
-    withholds = property(lambda self: self.verdict.action != "send")
-    defers = property(lambda self: self.verdict.action == "defer")
-    vouches = property(lambda self: self.verdict.vouched)
 
     def skip(self, steps: int) -> None:
         """Count steps of the run that the island skips because others are faster."""

@@ -3,7 +3,6 @@
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import wait as wait  # a released name
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields, replace
 from functools import partial
@@ -30,13 +29,14 @@ from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.tape import has_fused_rda
 from torchtitan_diloco.outer.budget import budgets_of
 from torchtitan_diloco.outer.compared import FINGERPRINT, UNFUSED_RDA
+from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.lineage import Fork, fork_between
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import OuterState, agreed_in
-from torchtitan_diloco.runtime import futures, time
+from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.runtime import futures, in_background, time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.counters import WorkCounters
@@ -47,7 +47,6 @@ from torchtitan_diloco.semi_sync.merge_watch import MergeWatch
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.rollback import RollbackRequests
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
-from torchtitan_diloco.semi_sync.waiting import in_background
 
 logger = logging.getLogger(__name__)
 

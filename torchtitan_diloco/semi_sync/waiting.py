@@ -8,7 +8,6 @@ from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.runtime import in_background as in_background
 from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)

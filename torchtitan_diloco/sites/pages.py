@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.sites.install import CUDA_12_INDEX, IMAGE, install_command
-from torchtitan_diloco.sites.install import ROCM_INDEX as ROCM_INDEX
 from torchtitan_diloco.sites.load import SHIPPED, Profile, load_site
 from torchtitan_diloco.sites.schema import Site
 

@@ -1,10 +1,6 @@
-"""Record faulty nodes, one file each, for later jobs to exclude. Delete a node's file to use the node again.
-
-``python -m torchtitan_diloco.slurm.nodes FOLDER`` prints them as a Slurm node list for job scripts older than 0.4.
-"""
+"""Record faulty nodes, one file each, for later jobs to exclude. Delete a node's file to use the node again."""
 
 import re
-import sys
 import time
 from pathlib import Path
 
@@ -35,7 +31,3 @@ def left_out(folder: Path, now: float | None = None) -> list[str]:
     # The names go into job scripts, and the folder may hold other files.
     ages = {file.name: now - file.stat().st_mtime for file in files if _NODE_NAME.fullmatch(file.name)}
     return sorted((name for name in ages if ages[name] < DAYS * 86400), key=lambda name: ages[name])[:MOST]
-
-
-if __name__ == "__main__":
-    sys.stdout.write(",".join(left_out(Path(sys.argv[1]))) + "\n")

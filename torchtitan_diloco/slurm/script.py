@@ -222,12 +222,6 @@ def _nodes_in(given: str) -> list[str]:
         ) from None
 
 
-def launch(job: Job) -> Iterator[str]:
-    """Yield the script lines that select Python, the container command and srun options."""
-    yield from _overridable(job)
-    yield from container_lines(job, run_mounts(job, {}))
-
-
 def _overridable(job: Job) -> Iterator[str]:
     """Yield the assignments that ``slurm.setup`` may change."""
     python = job.wanted.python or ("python" if job.wanted.image else sys.executable)

@@ -16,10 +16,11 @@ from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.divided.reader import DividedCorpus
 from torchtitan_diloco.data.reading.corpus_size import require_batch
 from torchtitan_diloco.data.reading.held_out import source_names, split
+from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.read_ahead import ReadAhead
 from torchtitan_diloco.data.reading.run_sources import Placement
-from torchtitan_diloco.data.reading.samples import Samples, reopen, require_embeddings
+from torchtitan_diloco.data.reading.samples import reopen, require_embeddings
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source
 from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.errors import UserError

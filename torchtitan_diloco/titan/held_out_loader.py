@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import tyro
 
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches
-from torchtitan_diloco.data.reading.samples import Samples
+from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.titan.api import BaseDataLoader
 from torchtitan_diloco.titan.dataloader import as_batch
 from torchtitan_diloco.titan.even_batches import Batch, pad_rows

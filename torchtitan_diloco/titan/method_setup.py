@@ -24,8 +24,8 @@ from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import TOGETHER, Trace
 from torchtitan_diloco.observe.tape import has_averaged_buffers
 from torchtitan_diloco.outer import buffers
+from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.state import agreed_in
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.semi_sync.methods.sync.connect import open_lockstep

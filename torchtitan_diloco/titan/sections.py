@@ -103,14 +103,6 @@ def initial_load(checkpoint: CheckpointConfig, keeps: bool = False) -> dict[str,
     }
 
 
-def keeps_groups(config: RunConfig, groups: int, values: dict[str, Any]) -> bool:
-    """Whether [optimizer] has the ``values`` of job.base's last parameter group. Raises UserError if it must."""
-    same = all(get(config, key) == value for key, value in values.items())
-    if not same:
-        require_one_group(config, groups)
-    return same
-
-
 def require_one_group(config: RunConfig, groups: int) -> None:
     """Raise UserError if job.base has more parameter groups than [optimizer] can change."""
     if groups > 1:

@@ -8,7 +8,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.folders import island_folder, run_folder
+from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.own_tokenizer import lacks_tokenizer_files
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
@@ -17,13 +17,11 @@ from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import base_config, values_of
-from torchtitan_diloco.titan.model import is_model_of_base, model_spec, run_model
+from torchtitan_diloco.titan.model import is_model_of_base, run_model
 from torchtitan_diloco.titan.own_classes import class_of, extended, is_own
 from torchtitan_diloco.titan.own_values import reads_own_data
 from torchtitan_diloco.titan.sections import changed_keys, config_class, require_places
 from torchtitan_diloco.titan.version import V04
-
-__all__ = ["island_folder", "model_spec", "run_folder", "trainer_config"]
 
 
 def trainer_config(

@@ -19,10 +19,10 @@ from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.outer import amendment_requests, lineage
 from torchtitan_diloco.outer.amendments import LR, LR_SCALE, TOKENS
+from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.lineage import tokens_of
 from torchtitan_diloco.outer.origin import RANDOM, UNKNOWN, Origin
 from torchtitan_diloco.outer.settings_in_effect import settings_in_effect
-from torchtitan_diloco.outer.state import agreed_in
 from torchtitan_diloco.semi_sync import entry_gateway, live_config, session
 
 FAULTS = (2,)

@@ -18,7 +18,8 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, Values, whole
-from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, mean
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, mean
+from torchtitan_diloco.outer.shares import Weight
 from torchtitan_diloco.semi_sync import Setup, make_method
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.semi_sync.pending import PendingSync
@@ -127,7 +128,7 @@ def train_ours(folder: Path, case: Case, plans: Sequence[Plan]) -> tuple[Anchors
             make_transport=partial(TurnsTransport, net=turns.net, turns=turns),
         )
         method = make_method(setup)
-        method.wire = Float64Wire(method.fragments, setup.config.merge.weight)
+        method.session.wire = Float64Wire(method.fragments, setup.config.merge.weight)
         assert isinstance(method, DiLoCo)
         methods.append(method)
         method.join(0)

@@ -75,19 +75,20 @@ def facts(hub: Hub) -> Any:
             s.merging,
             {m: u.missing() for m, u in s.uploads.items() if u.missing() != [(0, u.nbytes)]},
         )
-        for number, s in hub.open.items()
+        for number, s in hub.run.open.items()
     }
     coming = {
-        m: {name: u.missing() for name, u in tensors.items()} for m, tensors in hub.uploads._coming.items()
+        m: {name: u.missing() for name, u in tensors.items()}
+        for m, tensors in hub.handshake.uploads._coming.items()
     }
-    state = hub.state.describe() if hub.state else None
+    state = hub.run.state.describe() if hub.run.state else None
     return (
         membership,
         slots,
         coming,
         state,
-        dict(hub.records),
-        sorted(hub.payloads),
+        dict(hub.run.records),
+        sorted(hub.run.payloads),
         sorted(hub.policy._withdrawn),
         hub.run.spec if membership else None,
     )
@@ -112,8 +113,8 @@ class Harness:
             assert facts(hub) == before
         hub.tick()
         hub.handshake.snapshots.tidy()
-        if hub.state is not None:
-            json.dumps(hub.state.describe(), allow_nan=False, ensure_ascii=False).encode()
+        if hub.run.state is not None:
+            json.dumps(hub.run.state.describe(), allow_nan=False, ensure_ascii=False).encode()
         assert not self.stopped
         return answer
 
@@ -317,7 +318,7 @@ def test_the_same_chunk_is_taken_when_it_is_right(harness: Harness) -> None:
     answer = harness.check(
         hub, "PUT", "/slots/1/payload", query=b"offset=0&of=32", headers=RIGHT.of(1, payload()), pieces=[payload()]
     )  # fmt: skip
-    assert answer.status == 200 and hub.records[1].status == "committed"
+    assert answer.status == 200 and hub.run.records[1].status == "committed"
 
 
 HEADER, HELLO = MESSAGES["POST", "/slots/1/header"], MESSAGES["POST", "/join"]

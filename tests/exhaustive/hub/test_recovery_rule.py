@@ -158,7 +158,7 @@ def test_a_long_download_through_a_spool_is_no_fault(run_of):
         search.require_merges(200)
         heal = site.link.begin("outages")  # the mirror is busy with one large response
         search.clock.run(3 * STEP_S)
-        link: SpoolLink = site.method.transport._connection.link
+        link: SpoolLink = site.method.session.transport._connection.link
         name = f"log.0.job1.{link._requests['log'].sequence}.{64 * '0'}.bin.partial"
         (site.link.site / STAGING).mkdir()
         for size in range(1, 100):

@@ -170,7 +170,7 @@ def test_an_island_behind_gets_the_state_with_the_outcome(tmp_path):
             assert state["state"]["slot"] == 2
             anchor = Upload(4 * SIZE)
             one.link.get(f"/state/{state['key']}/anchor.0", anchor, lambda size: None)
-            assert torch.equal(anchor.data.view(torch.float32), one.hub.state.states[0].anchor)
+            assert torch.equal(anchor.data.view(torch.float32), one.hub.run.state.states[0].anchor)
 
     run(scenario())
 
@@ -217,7 +217,7 @@ def test_results_for_an_island_that_is_silent_are_not_kept_in_memory(tmp_path):
             await one.turn()
             one.hub.tick()
             one.hub._prune()
-            assert one.hub.payloads == {}
+            assert one.hub.run.payloads == {}
 
     run(scenario())
 
@@ -244,14 +244,14 @@ def test_well_formed_files_with_nonsense_in_them_change_nothing(tmp_path_factory
             await one.join()
             while not one.hub.membership.members:
                 await one.turn()
-            before = (one.hub.state.describe(), dict(one.hub.records), dict(one.hub.open))
+            before = (one.hub.run.state.describe(), dict(one.hub.run.records), dict(one.hub.run.open))
             out, stranger = Outbox(folders(spool, RUN)[0]), Member(7, "b")
             for sequence, (kind, body, payload) in enumerate(messages):
                 part = {"payload": out.part(kind, stranger, sequence, memoryview(b"123"))} if payload else {}
                 out.send(kind, stranger, sequence, 3.0, body, part)
             for _ in range(3):
                 await one.turn()
-            assert (one.hub.state.describe(), one.hub.records, one.hub.open) == before
+            assert (one.hub.run.state.describe(), one.hub.run.records, one.hub.run.open) == before
             assert (await one.slot())["status"] == "committed"  # and the others go on
 
     run(scenario())
@@ -281,7 +281,7 @@ def test_doubled_damaged_and_reordered_copies_of_a_contribution_count_once(tmp_p
                 path.write_bytes(content)
             reply = await one.ask("GET", "/slots/0/outcome", wait_s=10.0)
             assert reply["status"] == "committed"
-            assert one.hub.state.states[0].version == 1 and list(one.hub.records) == [0]
+            assert one.hub.run.state.states[0].version == 1 and list(one.hub.run.records) == [0]
 
     run(scenario())
 
@@ -296,7 +296,7 @@ def test_a_contribution_without_its_payload_is_refused_and_holds_up_nobody(tmp_p
             Outbox(folders(tmp_path, RUN)[0]).send("slot-0", ME, 99, 1.0, body)
             for _ in range(3):
                 await one.turn()
-            assert one.hub.open == {}
+            assert one.hub.run.open == {}
 
     run(scenario())
 
@@ -334,10 +334,10 @@ def test_stopping_island_withdraws_once_the_hub_confirms(tmp_path):
             one.link.put(
                 "/slots/0/payload", one.wire.encode(0, 0, Flat(torch.ones(SIZE))), [], lambda size: None
             )
-            while not one.hub.open:
+            while not one.hub.run.open:
                 await one.turn()
             assert (await one.ask("POST", "/slots/0/withdraw"))["status"] == "withdrawn"
-            assert one.hub.open == {}
+            assert one.hub.run.open == {}
 
     run(scenario())
 

@@ -77,7 +77,9 @@ def test_a_spool_site_restores_a_lost_hub_without_the_dead_site(tmp_path, monkey
     with beside_a_spool_site(tmp_path, slowdown=5, **TIMEOUTS) as run:
         run.lost = run.sites[0]
         run.faults(run.lost)["crash"]()
-        run.sites[1].method.transport._session._overdue = False  # as if it had never waited for the other
+        run.sites[
+            1
+        ].method.session.transport._session._overdue = False  # as if it had never waited for the other
         run.deployment.lose_state()()
         run.require_end(3000)
 
@@ -93,7 +95,7 @@ def restored_from_a_spool_site(folder, link):
         heal = run.sites[1].link.begin("outages")  # so that island 0 has the longer history
         run.clock.run(1000)
         for site in run.sites:
-            site.method.transport._session._overdue = False  # as if it had never waited for the other
+            site.method.session.transport._session._overdue = False  # as if it had never waited for the other
         run.deployment.lose_state()()
         run.injected["lost hub state"] += 1
         heal()

@@ -119,7 +119,7 @@ def test_error_feedback_survives_a_stop(fleet_of, queue_s, monkeypatch):
     site = fleet.sites[1]
     fleet.run(fleet.sites[0].run_job, partial(chain, site, iter([28.5, 1000]).__next__, lambda: queue_s))
     for index in range(2):
-        residual = site.method.wire.residuals()[f"residual.{index}"]
+        residual = site.method.session.wire.residuals()[f"residual.{index}"]
         assert -residual[3] == pytest.approx(0.001 * site.trained / TOKENS, abs=1e-4)
 
 
@@ -158,7 +158,7 @@ def test_an_island_whose_uploads_never_arrive_does_not_use_up_the_schedule(fleet
 def test_equal_islands_with_unequal_uploads_contribute_equally(fleet_of):
     fleet = fleet_of([1, 1, 1], 600, uploads=[2, 2, 8], sync_every=200, fragments=4, overlap=9)
     fleet.run()
-    for state in fleet.network.hub.state.states:
+    for state in fleet.network.hub.run.state.states:
         np.testing.assert_allclose(state.anchor[:3], 200, rtol=0.05)
 
 

@@ -27,10 +27,11 @@ from torchtitan_diloco.observe.requests import ask, asked
 from torchtitan_diloco.outer import amendments
 from torchtitan_diloco.outer.bootstrap import founder_of
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
+from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.lineage import have_diverged, tokens_of, turn_of
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, rolled_back
 from torchtitan_diloco.outer.settings_in_effect import requests_of
-from torchtitan_diloco.outer.state import OuterState, agreed_in
+from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
 
 REQUEUES = 50

@@ -27,6 +27,7 @@ from torchtitan_diloco.exchange.gloo import control_plane
 from torchtitan_diloco.exchange.peer.protocol import Merge
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.net import chunks
+from torchtitan_diloco.net.http_client import CHECKSUM
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 
 CHUNK = 500  # bytes
@@ -138,7 +139,7 @@ def test_a_damaged_chunk_is_asked_for_again(
         response = serve(request, data)
         if not damaged and bulk.served[request.url.port or 0] == CHUNKS // 2:
             damaged.append(request.url.query)
-            response.headers[chunks.CHECKSUM] = "0" * 16
+            response.headers[CHECKSUM] = "0" * 16
         return response
 
     monkeypatch.setattr(control_plane, "chunk_of", damage)

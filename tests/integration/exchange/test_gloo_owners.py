@@ -129,7 +129,7 @@ def test_when_an_owner_dies_in_the_middle_the_other_four_gather_everything(
     lost = gateways[3]
     carry = lost.transport._slots._transfer
 
-    def die(effect: data_plane.Bulk) -> None:
+    def die(effect: data_plane.Transfer) -> None:
         if effect.stage == stage:
             kill(lost.transport)
         else:

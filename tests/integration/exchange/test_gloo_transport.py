@@ -21,9 +21,10 @@ from torchtitan_diloco.exchange.peer.protocol import Merge
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.merge.weighted_mean import Merged, Weight, mean
+from torchtitan_diloco.outer.merge.weighted_mean import Merged, mean
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.shares import Weight
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 from torchtitan_diloco.runtime import describe_failure
 

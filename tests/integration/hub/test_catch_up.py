@@ -32,7 +32,7 @@ def test_a_slow_joiner_takes_the_state_once_and_stalls_nobody(tmp_path: Path, in
         old, new = island_at(hub.url, 0), island_at(hub.url, 1)
         old.join()
         old.run(4)
-        hub._hub.log.clear()
+        hub._hub.run.log.clear()
         get, moved, cuts = new.transport._connection.get, [], [3] * interrupted
 
         def slow_get(path: str, into: Any) -> None:
@@ -77,7 +77,7 @@ def test_one_missed_slot_costs_one_result_even_after_a_hub_restart(
 
 def test_a_spool_island_that_is_behind_gets_the_results_with_its_outcome(tmp_path: Path) -> None:
     with serving(tmp_path, spools=[tmp_path / "spool"]) as hub:
-        hub._hub.rules = replace(hub._hub.rules, wait_s=2.0)
+        hub._hub.context.timeouts = replace(hub._hub.context.timeouts, wait_s=2.0)
         old, far = island_at(hub.url, 0), behind_spool(tmp_path / "spool")
         old.join()
         far.join()

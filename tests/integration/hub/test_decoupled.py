@@ -137,7 +137,7 @@ def test_a_replay_waits_for_an_island_that_is_slow_to_join(start: Start, tmp_pat
 
     def slow_admit(session: Session, *arguments: Any, **named: Any) -> Any:
         if session._hello.island == 1 and not session.admitted:
-            until(lambda: hub._hub.state.slot or hub._hub.rounds._complete(0))
+            until(lambda: hub._hub.run.state.slot or hub._hub.rounds._complete(0))
         return admit(session, *arguments, **named)
 
     def replay(number: int) -> None:
@@ -315,7 +315,7 @@ def test_a_restarted_hub_repeats_adaptive_steps_with_stale_deltas(
         train(islands, lambda: first.merges_with(1) >= 2)
         merges = first.merges_with(0)
         first.run(lambda: first.merges_with(0) >= merges + 6)
-        train(islands, lambda: any(each.discounts for each in list(hub._hub.records.values())))
+        train(islands, lambda: any(each.discounts for each in list(hub._hub.run.records.values())))
     replayed = hub._hub.run.state.describe()
     with serving(tmp_path / "hub", hub.port, **options) as hub:
         assert hub._hub.run.state.describe()["fragments"] == replayed["fragments"]

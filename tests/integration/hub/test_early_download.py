@@ -37,7 +37,7 @@ class Run:
         self.old.run(4)
         self.late.state = self.old.state.copy()
         self.old.run(8)
-        self.hub.log.clear()
+        self.hub.run.log.clear()
         self.tensors = []  # the paths of the downloads from snapshots
         self.cut_after = None
         get = HubLink.get
@@ -116,7 +116,7 @@ def test_a_snapshot_from_which_the_log_does_not_lead_on_is_dropped(run):
     run.cut_after = 3
     early = run.load()
     run.old.run(12)
-    run.hub.log.clear()
+    run.hub.run.log.clear()
     run.join(early)
     assert len(run.tensors) == 3 + TENSORS
 

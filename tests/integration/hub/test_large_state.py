@@ -163,7 +163,7 @@ def test_a_joiner_reads_replaced_versions_from_disk(
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4 * SIZES[0]))
     with serve(disk=NO_BACKLOG) as hub, island_at(hub) as old, island_at(hub, 1) as new:
         trained(old, 4)
-        hub._hub.log.clear()
+        hub._hub.run.log.clear()
         get = new.transport._connection.get
 
         def late_get(*arguments: Any) -> None:
@@ -207,7 +207,7 @@ def test_merges_wait_for_a_stalled_disk_once_the_backlog_is_full(
 ) -> None:
     with serving(tmp_path / "run" / "hub", disk=NO_BACKLOG) as hub, island_at(hub) as island:
         trained(island, 4)
-        until(lambda: saved_slot(tmp_path) == 4 and not hub._hub.log.unwritten())
+        until(lambda: saved_slot(tmp_path) == 4 and not hub._hub.run.log.unwritten())
         with stalled(files, "write") as called:
             island.run(5)
             assert called.wait(30)
@@ -240,8 +240,8 @@ def test_a_crashed_hub_replays_its_log_as_far_as_it_is_intact(serve: Serve, tmp_
         island.settle(5)
         before = island.state.describe()
         island.run(7)
-        until(lambda: saved_slot(tmp_path) == 0 and not hub._hub.log.unwritten())
-        last = next(reversed(hub._hub.log._entries))
+        until(lambda: saved_slot(tmp_path) == 0 and not hub._hub.run.log.unwritten())
+        last = next(reversed(hub._hub.run.log._entries))
         for name in ("intact", "flipped", "missing", "unconfirmed"):
             shutil.copytree(tmp_path / "run", tmp_path / name)
     (flipped,), (missing,) = ((tmp_path / name).rglob(f"{last}.bin") for name in ("flipped", "missing"))
@@ -251,9 +251,9 @@ def test_a_crashed_hub_replays_its_log_as_far_as_it_is_intact(serve: Serve, tmp_
     journal.write_bytes(journal.read_bytes()[:-9])
     for name in ("flipped", "missing", "unconfirmed"):
         with serve(name) as hub:
-            assert hub._hub.state.describe() == before
+            assert hub._hub.run.state.describe() == before
     with serve("intact") as hub, island_at(hub) as new:
-        hub._hub.log.clear()
+        hub._hub.run.log.clear()
         new.join()
     assert new.state.describe() == island.state.describe()
     assert all(tensor.equal(new.state.tensors()[name]) for name, tensor in island.state.tensors().items())

@@ -79,7 +79,7 @@ def over_sockets(run, folder, missed):
         together([site.join for site in first])
         link.rate = HARDWARE.hub * GBIT * TCP_EFFICIENCY * SPEED_UP * PARAMETERS / run.scenario.parameters
         turn = lambda: hub.service.hub.run.state.turn
-        lag = lambda: (turn() - late.method.transport._session.published.turn) / FRAGMENTS
+        lag = lambda: (turn() - late.method.session.transport._session.published.turn) / FRAGMENTS
         figures = {}
 
         def join_late():

@@ -295,7 +295,7 @@ def test_a_joiner_gets_the_state_with_the_answer_to_its_hello(tmp_path):
         together([whole(island, 2) for island in run.islands])
         kill(run.islands[2].transport)
         delete(tmp_path / "site")
-        run.server._hub.log.clear()
+        run.server._hub.run.log.clear()
         run.islands[2] = run.behind_spool("b", 1.0)
         joined = run.islands[2].join()
         assert [heal.bytes for heal in joined.heals] == [2 * 4 * sum(SIZES)]

@@ -90,16 +90,16 @@ def test_what_the_hub_has_counted_without_the_island_s_knowing_counts_once(make_
         island.run(1)
         island.offer(1)
         deadline = time.monotonic() + 20
-        while hub._hub.state.slot < 2 and time.monotonic() < deadline:
+        while hub._hub.run.state.slot < 2 and time.monotonic() < deadline:
             time.sleep(0.05)
-        assert hub._hub.state.slot == 2
+        assert hub._hub.run.state.slot == 2
         assert drain(island, [1]) == ["withdrawn"]
     assert island.state.slot == 1
     back = came_back(island, hub.url)
     assert back.state.slot == 2 and back.heals > 0  # taken in place of what it had sent
     back.run(SLOTS)
     assert [status for _, status in back.statuses] == ["committed"] * 2
-    assert hub._hub.state.tokens_total == SLOTS * 40
+    assert hub._hub.run.state.tokens_total == SLOTS * 40
     back.transport.leave("done")
 
 

@@ -46,8 +46,8 @@ class Trained:
         step = self.method.join(0)
         while step < STEPS:
             if step == die_at:
-                assert isinstance(self.method.transport, HubTransport)
-                kill(self.method.transport)
+                assert isinstance(self.method.session.transport, HubTransport)
+                kill(self.method.session.transport)
                 return
             time.sleep(STEP_S)
             for parameter in self.model.parameters():

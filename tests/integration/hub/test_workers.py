@@ -172,7 +172,7 @@ def test_a_joiner_takes_the_state_from_the_workers(make_hub, tmp_path: Path) -> 
     together([lambda i=i: (i.join(), i.run(6)) for i in founders])
     workers = httpx.get(f"{hub.url}/status", trust_env=False).json()["workers"]
     assert [(worker["fragments"], worker["values"]) for worker in workers] == [([0, 3], 1050), ([1, 2], 1000)]
-    hub._hub.log.clear()  # replaying it would be cheaper
+    hub._hub.run.log.clear()  # replaying it would be cheaper
     joiner = HubIsland(2, [hub.url], 2, SIZES, INT8)
     fetched: list[str] = []
     get = joiner.transport._connection.get

@@ -20,7 +20,7 @@ from torchtitan_diloco.cli import run
 from torchtitan_diloco.hub.storage.result_log import ResultLog
 from torchtitan_diloco.island.fault_injection import poison
 from torchtitan_diloco.launcher.command import Launch, torchrun_command
-from torchtitan_diloco.launcher.launch import Edges
+from torchtitan_diloco.launcher.launch import Dependencies
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.summary.stored import load_reports
 from torchtitan_diloco.observe.tape import read_script, read_tape
@@ -54,9 +54,9 @@ def _command(launch: Launch) -> list[str]:
     return [__name__ if word == "torchtitan_diloco.train" else word for word in torchrun_command(launch)]
 
 
-def edges() -> Edges:
+def edges() -> Dependencies:
     """Make a command start the tiny trainer."""
-    return Edges(command=_command)
+    return Dependencies(command=_command)
 
 
 def launch(name: str, runs: dict[str, str] = RUNS) -> int:

@@ -1,7 +1,4 @@
-"""Describes the interface of the importable package as JSON, for scripts/record_release.py and for the tests.
-
-Everything in this folder uses the import paths of the releases on purpose. Do not update them when modules move.
-"""
+"""Describes the interface of the importable package as JSON, for scripts/record_release.py and for the tests."""
 
 import argparse
 import ast
@@ -9,7 +6,6 @@ import dataclasses
 import inspect
 import json
 from collections.abc import Iterator
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, get_args
 from unittest import mock
@@ -19,16 +15,25 @@ import tyro
 from starlette.routing import Route
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.fields import Kind, kinds
-from torchtitan_diloco.exchange.control import ControlServer
-from torchtitan_diloco.hub.access import Access
-from torchtitan_diloco.hub.hub import Hub
-from torchtitan_diloco.hub.rules import Rules
-from torchtitan_diloco.hub.service import Service
-from torchtitan_diloco.hub.worker import WorkerService
+from torchtitan_diloco.config.schema.fields import Kind, kinds
+from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.http.routes import Service
+from torchtitan_diloco.hub.reports import Reports
+from torchtitan_diloco.net.inbox import Inbox
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("3be8548", "0724af7", "20a7717", "9c3d9bf2", "a70d58ec", "cb09e22f", "9ec6c6a7", "cf978b87")
+RELEASES = (
+    "3be8548",
+    "0724af7",
+    "20a7717",
+    "9c3d9bf2",
+    "a70d58ec",
+    "cb09e22f",
+    "9ec6c6a7",
+    "cf978b87",
+)
 """The commits of releases 0.1.0, 0.2.0 and so on. Each has a folder in ``RELEASED``."""
 REQUIRED = "<required>"
 
@@ -56,15 +61,6 @@ def definitions(scope: ast.AST) -> Iterator[tuple[str, ast.AST]]:
             yield node.id, node
         elif isinstance(node, ast.Assign | ast.AnnAssign | ast.Tuple | ast.If | ast.Try | ast.With):
             yield from definitions(node)
-
-
-def public_names(scope: ast.AST) -> Iterator[str]:
-    """Yield the public names that source code defines, with those of classes as "Class.member"."""
-    for name, node in definitions(scope):
-        if not name.startswith("_") and name != "logger":
-            yield name
-            if isinstance(node, ast.ClassDef):
-                yield from (f"{name}.{member}" for member in public_names(node))
 
 
 def parameters(function: Any) -> str | None:
@@ -149,30 +145,11 @@ def flags(command: str) -> dict[str, dict[str, Any]]:
     return plain(found)
 
 
-def _hub_service() -> None:
-    if not find_spec("torchtitan_diloco.hub.reports"):  # 3be8548 has neither monitoring nor gossip
-        Service(Hub(Rules()), "run", print)
-        return
-    from torchtitan_diloco.hub.reports import Reports
-    from torchtitan_diloco.net.inbox import Inbox
-
+def hub_routes() -> list[str]:
+    """Return them as "METHOD /path"."""
     relay = Inbox(60)
-    Reports(Service(Hub(Rules()), "run", print, Access(), relay), "run", "run", None, (), relay).serve()
-
-
-def routes(folder: Path) -> dict[str, list[str]]:
-    """Return server -> its routes, as "METHOD /path"."""
-    servers = {
-        "hub": _hub_service,
-        "worker": lambda: WorkerService("run", folder, "s" * 32, Access()),
-        "island": lambda: ControlServer("127.0.0.1", 0, "run", {}, print, print).close(),
-    }
-    found = {}
-    for name, build in servers.items():
-        with mock.patch.object(Route, "__init__", autospec=True, side_effect=Route.__init__) as made:
-            build()
-        built = [call.args[0] for call in made.call_args_list]
-        found[name] = sorted(
-            f"{method} {route.path}" for route in built for method in route.methods - {"HEAD"}
-        )
-    return found
+    with mock.patch.object(Route, "__init__", autospec=True, side_effect=Route.__init__) as made:
+        service = Service(Hub(Timeouts()), "run", print, Access(), relay)
+        Reports(service, "run", "run", None, (), relay).serve()
+    built = [call.args[0] for call in made.call_args_list]
+    return sorted(f"{method} {route.path}" for route in built for method in route.methods - {"HEAD"})

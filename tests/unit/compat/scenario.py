@@ -18,22 +18,22 @@ from unittest import mock
 import numpy as np
 import torch
 
-from torchtitan_diloco import cpu
+from torchtitan_diloco.checkpoint.commit_marker import broken, read_marker
 from torchtitan_diloco.checkpoint.outer import read_outer
-from torchtitan_diloco.checkpoint.seal import broken, read_seal
-from torchtitan_diloco.cli.local.folder import RunFolder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.data.corpus import Corpus
-from torchtitan_diloco.data.run_audit import audit_run
-from torchtitan_diloco.hub.access import Access
-from torchtitan_diloco.hub.rules import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.spool_files import Inbox, folders
-from torchtitan_diloco.hub.store import FileStore
-from torchtitan_diloco.hub.tokens import digest
+from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.island.parameters import canonical_tensors
+from torchtitan_diloco.launcher.folder import RunFolder
+from torchtitan_diloco.net.auth_tokens import digest
+from torchtitan_diloco.net.spool_files import Inbox, folders
 from torchtitan_diloco.observe.reading import EventTail, read_island, read_state
+from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.train import import_trainer, main
 
 RUN = Path("outputs/tiny")
@@ -90,7 +90,7 @@ def tiny_model() -> Iterator[None]:
 @contextlib.contextmanager
 def hub(run_id: str, folder: Path | None = None, lease_s: float = 60, **options: Any) -> Iterator[str]:
     """Serve a hub on loopback and yield its URL."""
-    server = HubServer("127.0.0.1", 0, run_id, Rules(lease_s=lease_s), folder, **options)
+    server = HubServer("127.0.0.1", 0, run_id, Timeouts(lease_s=lease_s), folder, **options)
     thread = server.in_thread()
     try:
         yield server.url
@@ -169,7 +169,7 @@ def _fields(value: Any, names: str) -> dict[str, Any]:
 
 
 def checkpoint() -> dict[str, Any]:
-    seal, (description, tensors) = read_seal(CHECKPOINT), read_outer(CHECKPOINT)
+    seal, (description, tensors) = read_marker(CHECKPOINT), read_outer(CHECKPOINT)
     return _fields(seal, "step number states readers") | {
         "damage": broken(CHECKPOINT, seal.files, seal.files),
         "outer": description,

@@ -1,4 +1,4 @@
-"""The record of a release after 0.3.0 pins only the Python names that docs/guides/extending.md lists."""
+"""The record of a release pins only the Python names that docs/guides/extending.md lists."""
 
 import importlib
 import runpy
@@ -10,7 +10,7 @@ from torchtitan_diloco.train import import_trainer
 ROOT = Path(__file__).parents[3]
 
 
-def test_later_records_have_the_supported_names_and_no_others() -> None:
+def test_records_have_the_supported_names_and_no_others() -> None:
     import_trainer()
     api = runpy.run_path(str(ROOT / "scripts/record_release.py"))["supported_api"](
         ROOT / "docs/guides/extending.md"

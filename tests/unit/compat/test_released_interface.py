@@ -1,101 +1,87 @@
-"""Commands, settings, routes, events and Python names of every release still exist. Additions are allowed.
+"""What the docs of the latest release show still exists: commands, keys, routes, events and supported Python names.
 
-A failure means that users' programs would break: change the package, not the files in released/.
+A failure means that users' programs would break. Change the package, or list the break here and in the changelog. Never
+change the files in released/.
 """
 
-import ast
 import importlib
 import inspect
-import sys
+import re
 from collections.abc import Iterator
 from itertools import takewhile
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.helpers.event_schema import COMMON, KINDS, OPTIONAL
 from tests.unit.compat.interface import (
-    RELEASES,
     REQUIRED,
     flags,
+    hub_routes,
     parameters,
-    public_names,
     recorded,
-    routes,
     settings,
 )
-from torchtitan_diloco.config.schema import RunConfig
-from torchtitan_diloco.outer.names import is_known
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.outer.registry import is_known
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.schema import Site
 from torchtitan_diloco.train import import_trainer
 
-API = {release: recorded(release, "api") for release in RELEASES}
-each_release = pytest.mark.parametrize("release", RELEASES)
+RELEASE = "b2b770fb"
+API = recorded(RELEASE, "api")
+REMOVED_COMMANDS: set[str] = set()
+"""The changelog gives the upgrade step for each."""
+UNDOCUMENTED = {"was_queued", "early_download", "guarded", "anew", "new_member", "pieces_of"}
+"""Members and arguments of supported classes that the docs never showed, and that may go or move."""
 
 
-@pytest.mark.parametrize("release, command", [(r, c) for r in RELEASES for c in recorded(r, "commands")])
-def test_flags_and_their_defaults_remain(release: str, command: str) -> None:
+@pytest.mark.parametrize("command", sorted(recorded(RELEASE, "commands").keys() - REMOVED_COMMANDS))
+def test_flags_and_their_defaults_remain(command: str) -> None:
     current = flags(command)
-    for subcommand, old in recorded(release, "commands")[command].items():
+    for subcommand, old in recorded(RELEASE, "commands")[command].items():
         new = current[subcommand]
         assert old.keys() <= new.keys()
         for flag, default in new.items():
             assert old[flag] in (default, REQUIRED) if flag in old else default != REQUIRED, flag
 
 
-@each_release
 @pytest.mark.parametrize("name, table", [("run_settings", RunConfig), ("site_settings", Site)])
-def test_toml_keys_keep_their_defaults_and_accepted_values(release: str, name: str, table: type) -> None:
-    old, new = recorded(release, name), settings(table)
-    for key, (default, accepted) in old.items():
-        assert default in (new[key][0], REQUIRED), key
-        assert set(accepted) <= set(new[key][1]), key
+def test_toml_keys_keep_their_accepted_values(name: str, table: type) -> None:
+    """A default may change, because a run stores those that it began with."""
+    current = settings(table)
+    for key, (default, accepted) in recorded(RELEASE, name).items():
+        # The schema of 0.9.0 has [hub] under its other name.
+        new_default, new_accepted = current[re.sub(r"^syncer\.", "hub.", key)]
+        assert new_default != REQUIRED or default == REQUIRED, key
+        assert set(accepted) <= set(new_accepted), key
 
 
-@each_release
-def test_site_profiles_remain(release: str) -> None:
-    assert set(recorded(release, "names")["sites"]) <= set(site_names())
+def test_site_profiles_remain() -> None:
+    assert set(recorded(RELEASE, "names")["sites"]) <= set(site_names())
 
 
-@each_release
-def test_shipped_methods_transports_and_codecs_keep_their_names(release: str) -> None:
-    for setting, names in recorded(release, "names")["choices"].items():
+def test_shipped_methods_transports_and_codecs_keep_their_names() -> None:
+    for setting, names in recorded(RELEASE, "names")["choices"].items():
         assert [name for name in names if not is_known(setting, name)] == []
 
 
-@each_release
-def test_routes_remain(release: str, tmp_path: Path) -> None:
-    current = routes(tmp_path)
-    for server, old in recorded(release, "routes").items():
-        assert set(old) <= set(current[server]), server
+def test_the_hubs_routes_remain() -> None:
+    """Users' monitors and plug-in links call them."""
+    assert set(recorded(RELEASE, "routes")["hub"]) <= set(hub_routes())
 
 
-@each_release
-def test_the_event_schema_keeps_its_fields(release: str) -> None:
+def test_the_event_schema_keeps_its_fields() -> None:
     """Other tests hold real runs to this schema."""
-    for kind, fields in recorded(release, "events").items():
+    for kind, fields in recorded(RELEASE, "events").items():
         assert set(fields) <= {*COMMON, *KINDS[kind], *OPTIONAL.get(kind, ())}, kind
 
 
-@pytest.mark.parametrize(
-    "release, package", sorted({(r, name.rpartition(".")[0] or name) for r in API for name in API[r]})
-)
-def test_python_names_remain(release: str, package: str) -> None:
+@pytest.mark.parametrize("module", API)
+def test_supported_python_names_remain(module: str) -> None:
     import_trainer()
-    api = API[release]
-    modules = [name for name in api if (name.rpartition(".")[0] or name) == package]
-    found = [line for name in modules for line in breaks(name, importlib.import_module(name), api[name])]
+    found = list(breaks(module, importlib.import_module(module), API[module]))
     assert not found, "\n".join(found)
-
-
-def test_the_names_of_the_adapter_for_torchtitan_04_remain() -> None:
-    """Its modules need TorchTitan 0.4, so their source is read instead."""
-    for file, names in recorded("20a7717", "titan_04_names").items():
-        assert set(names) <= set(public_names(ast.parse((Path(__file__).parents[3] / file).read_text()))), (
-            file
-        )
 
 
 @pytest.mark.parametrize(
@@ -116,17 +102,22 @@ def breaks(path: str, owner: Any, members: dict[str, Any]) -> Iterator[str]:
             if added := set(getattr(owner, "__abstractmethods__", ())) - set(old):
                 yield f"{path} has new abstract methods: {sorted(added)}"
         elif name == "(values)":
-            # Modules with aliases also list what they import. The standard library is not part of the interface.
-            values = set(old.split()) - (sys.stdlib_module_names if inspect.ismodule(owner) else set())
+            values = set(old.split()) - UNDOCUMENTED
             yield from (
                 f"{path}.{value} is gone" for value in sorted(values) if not has_attribute(owner, value)
             )
+        elif name in UNDOCUMENTED:
+            continue
         elif (member := owner if name == "()" else getattr(owner, name, None)) is None:
             yield f"{path}.{name} is gone"
         elif isinstance(old, dict):
             yield from breaks(f"{path}.{name}", member, old)
-        elif (new := parameters(member)) is None or not accepts(old, new):
+        elif (new := parameters(member)) is None or not accepts(documented(old), documented(new)):
             yield f"{path}.{name} took ({old}) and now takes ({new})"
+
+
+def documented(signature: str) -> str:
+    return " ".join(word for word in signature.split() if word.removesuffix("=") not in UNDOCUMENTED)
 
 
 def has_attribute(owner: Any, name: str) -> bool:

@@ -85,15 +85,3 @@ def test_init_keeps_the_files_that_a_release_wrote(release: str, monkeypatch: py
     for file, arguments in calls.items():
         assert api.init(file, **arguments) == file
     assert {file: file.read_bytes() for file in Path().rglob("*") if file.is_file()} == before
-
-
-@pytest.mark.parametrize("text", [None, "notes.txt"])
-def test_the_functions_of_0_6_still_write_a_file(text: str | None) -> None:
-    unpack(WITH_API[0])
-    file = Path("run.toml")
-    init.create(file, init.starting_file("quickstart", file, text))
-    config = load_config(file).config
-    assert config.model.hf_assets_path.endswith("bpe2048")
-    assert config.data.sources[0].prepare_from.endswith(text or "kjv")
-    with pytest.raises(api.UserError, match="already exists"):
-        init.create(file, "")

@@ -1,9 +1,8 @@
-"""Files stored by each release, and plug-ins written for it, give the values that they gave with that release."""
+"""Files stored by each release, and plug-ins, give the values that they gave with that release."""
 
 import json
 import re
 import shutil
-import subprocess
 import sys
 import time
 import tomllib
@@ -20,18 +19,17 @@ from tests.helpers.timeouts import HANG_S
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.cli.local.earlier import Plan, decide, require_same_data
-from torchtitan_diloco.cli.local.folder import RunFolder
-from torchtitan_diloco.cli.local.launch import prepare_data
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import register_transport
 from torchtitan_diloco.findings.stored_run import run_findings
+from torchtitan_diloco.launcher.folder import RunFolder
+from torchtitan_diloco.launcher.launch import prepare_data
+from torchtitan_diloco.launcher.resume import Plan, decide, require_same_data
 from torchtitan_diloco.outer.codec.registry import register_codec
-from torchtitan_diloco.outer.names import add
 from torchtitan_diloco.outer.optim.registry import register_outer_optimizer
-from torchtitan_diloco.outer.registry import Registry
-from torchtitan_diloco.semi_sync.method import register_semi_sync
+from torchtitan_diloco.outer.registry import Registry, add
+from torchtitan_diloco.semi_sync.base import register_semi_sync
 
 TRAINING_TOLERANCE = 3e-3
 """Kernels round differently from one processor to another. One inner step moves a parameter by about 2e-2."""
@@ -158,14 +156,3 @@ def test_a_stored_run_resumes_with_the_same_losses_and_parameters(values: Any) -
 def test_plugins_registered_by_entry_point_train_as_they_did(name: str, values: Any) -> None:
     assert "acme_method" not in sys.modules
     assert_contains(plain(getattr(scenario, name)()), values[name], TRAINING_TOLERANCE)
-
-
-def test_queued_jobs_can_still_run_their_helper_modules() -> None:
-    def run(module: str, *arguments: str) -> list[str]:
-        return subprocess.check_output([sys.executable, "-m", module, *arguments], text=True).split()
-
-    folders = run("torchtitan_diloco.slurm.folders", "--job.config_file", "tiny.toml", "--island.id", "0")
-    assert folders == ["outputs/tiny/island-0", "outputs/tiny/island-0/checkpoint"]
-    Path("bad-nodes").mkdir()
-    Path("bad-nodes/node7").touch()
-    assert run("torchtitan_diloco.slurm.nodes", "bad-nodes") == ["node7"]

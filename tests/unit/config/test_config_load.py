@@ -10,7 +10,8 @@ from torchtitan_diloco.config.load import Resolved, load_config, take_config_fil
 from torchtitan_diloco.config.schema.fields import get, items, keys, kinds, sections
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.validation.errors import ConfigError
-from torchtitan_diloco.config.validation.rules import RANGES, broken_ranges, broken_relations
+from torchtitan_diloco.config.validation.ranges import RANGES, broken_ranges
+from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
 
 

@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.run import DataConfig, DataSource, RunConfi
 from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
-from torchtitan_diloco.data.reading.samples import Samples
+from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.errors import UserError
 
 SOURCES = [DataSource(path="corpus")]

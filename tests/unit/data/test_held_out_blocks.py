@@ -79,8 +79,8 @@ def test_a_hub_refuses_other_held_out_samples_even_as_an_amendment(tmp_path):
     stored = {"data.held_out": 0.1, HELD_OUT_FROM: "end"}
     hub = a_hub(store=FileStore(tmp_path))
     commit(hub, a_run(hub, **stored), 0)
-    hub.store.close()
+    hub.run.store.close()
     hub = a_hub(store=FileStore(tmp_path))
     with pytest.raises(RequestError, match=r'set data\.held_out_from = "end"'):
         Talker(hub, 0, "b").join(amend=True, **stored | {HELD_OUT_FROM: "blocks"})
-    hub.store.close()
+    hub.run.store.close()

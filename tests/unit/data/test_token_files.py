@@ -14,7 +14,7 @@ from tests.helpers.documents import EOS, numbered_documents
 from tests.helpers.token_files import SUFFIXES, documents_of, write_folder, write_tokens
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data import megatron, stamp
+from torchtitan_diloco.data import stamp
 from torchtitan_diloco.data.manifest import sha256_file
 from torchtitan_diloco.data.preparing.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.reading.carry_over import text_identity
@@ -82,10 +82,6 @@ def test_one_megatron_file_keeps_its_released_digest_and_stamp(tmp_path, tokeniz
     digest = hashlib.sha256(json.dumps(record).encode()).hexdigest()
     assert is_verified(path)
     assert {opened(name).digest for name in (path, path.parent, path.parent / "t*t")} == {digest}
-    assert stamp.identify_megatron(path, record[-1], SEQ_LEN) == (digest, 99)
-    assert np.array_equal(
-        everything(megatron.MegatronCorpus(path, SEQ_LEN, digest, 99)), everything(opened(path))
-    )
 
 
 def test_one_token_for_bos_and_eos_starts_one_document(tmp_path, opened):

@@ -33,7 +33,7 @@ def a_changed_run(hub: Hub) -> list[Talker]:
 def test_the_hub_adopts_what_an_island_asks_for_and_counts_slots_by_it(tmp_path: Path) -> None:
     hub = a_hub(store=FileStore(tmp_path))
     talkers = a_changed_run(hub)
-    assert hub.state is not None and hub.state.amendments == (AGREED,)
+    assert hub.run.state is not None and hub.run.state.amendments == (AGREED,)
     assert [talker.state.amendments for talker in talkers] == [(AGREED,), (AGREED,)]
     # Slots 0 and 1 after 2 steps each, then one every 1000 of 4000 steps, and two at the end.
     slots = spec_of().clock().amended([AGREED]).slots
@@ -42,12 +42,12 @@ def test_the_hub_adopts_what_an_island_asks_for_and_counts_slots_by_it(tmp_path:
         talkers[0].say(slots)
     for slot in range(1, 4):
         commit(hub, talkers, slot)
-    hub.store.close()
+    hub.run.store.close()
 
     again = a_hub(store=FileStore(tmp_path))
-    assert again.state is not None and again.state.amendments == (AGREED,)
-    assert again.step == spec_of().clock().amended([AGREED]).due(3) == 2004
-    again.store.close()
+    assert again.run.state is not None and again.run.state.amendments == (AGREED,)
+    assert again.handshake.step == spec_of().clock().amended([AGREED]).due(3) == 2004
+    again.run.store.close()
 
 
 def test_an_island_may_join_with_the_old_or_the_new_value_but_not_with_other_settings() -> None:

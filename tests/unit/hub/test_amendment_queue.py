@@ -48,7 +48,7 @@ def commit_with(hub, talkers, slot, **fields):
 def test_a_request_from_before_the_first_join_survives_a_restart_and_is_adopted_once(tmp_path):
     hub = a_hub(store=FileStore(tmp_path))
     request(hub, {LR: 0.1, LR_SCALE: 0.5, WEIGHTS: [2]})
-    hub.store.close()
+    hub.run.store.close()
     hub = a_hub(store=FileStore(tmp_path))
     talkers = a_run(hub)
     assert fates(hub) == ["pending"]
@@ -56,10 +56,10 @@ def test_a_request_from_before_the_first_join_survives_a_restart_and_is_adopted_
     for slot in range(3):
         commit(hub, talkers, slot)
         assert talkers[0].outcome(slot)["asked"] == ({} if slot else {"1": changes})
-    hub.store.close()
+    hub.run.store.close()
     hub = a_hub(store=FileStore(tmp_path))
     assert hub.run.amendments == (Amendment("1", 2, changes),) and fates(hub) == ["adopted"]
-    hub.store.close()
+    hub.run.store.close()
 
 
 def test_a_failed_slot_leaves_the_request_pending():

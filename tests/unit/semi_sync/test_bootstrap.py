@@ -43,7 +43,7 @@ def with_history(number: int, folder: Path, net: MemoryNet, value: float, slots:
     for slot in range(slots):
         advance = state.outer_step(0, slot)(Merged.of(torch.zeros(SIZE)))
         state.commit(slot, 0, advance, [number], 100, {}, {number: {}})
-    method.outer, method.next_slot = state, slots
+    method.session.outer, method.next_slot = state, slots
     return method
 
 

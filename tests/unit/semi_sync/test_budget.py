@@ -66,7 +66,7 @@ def test_an_island_that_learns_of_the_end_while_it_stops_saves_the_final_model(
         withdraw(client)
 
     def is_cut_off(client):
-        return client is site.method.transport and not stopping
+        return client is site.method.session.transport and not stopping
 
     def result_unless_cut_off(client, slot, seconds):
         return fleet.clock.sleep(seconds) if client.is_cut_off else result(client, slot, seconds)

@@ -241,14 +241,6 @@ def test_a_checkpoint_of_0_4_0_resumes_where_it_was(stored, held):
     assert Scripted(stored | {"lr": 1.0}).train([4.0] * 3).action in ("defer", "reject")
 
 
-def test_subclasses_of_diloco_can_read_the_verdict_as_in_0_4_0():
-    flags = lambda guard: (guard.withholds, guard.defers, guard.vouches)
-    assert flags(Scripted().guard) == (False, False, False)
-    assert flags(waiting().guard) == (True, True, False)
-    assert flags(rejected().guard) == (True, False, False)
-    assert Verdict("reject") and not (SEND or DEFER or WITHHOLD)
-
-
 def test_weights_that_are_not_finite_are_left_to_the_sync_unless_they_are_withheld():
     for island, action in (Scripted(), "send"), (waiting(), "reject"), (rejected(), "reject"):
         island.weight.fill_(math.nan)

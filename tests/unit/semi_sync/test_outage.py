@@ -96,7 +96,7 @@ def test_it_does_so_too_where_the_result_has_to_be_taken_as_the_run_s_state(hub:
     assert [values(a), values(b)] == [8.0 + 2, 8.0 + 6], (
         "slot 0: (4 + 12) / 2, and two steps since it was due"
     )
-    assert a.method.steps == b.method.steps == [2, 7]
+    assert a.method.counters.steps == b.method.counters.steps == [2, 7]
 
 
 SPARSE = CodecConfig(wire="topk_2bit", error_feedback=True)
@@ -116,7 +116,7 @@ def overdue_with_residual(hub: Hub, folder: Path, codec: CodecConfig) -> list[Le
 
 
 def residual(learner: Learner) -> torch.Tensor:
-    return learner.method.wire.residuals()["residual.0"]
+    return learner.method.session.wire.residuals()["residual.0"]
 
 
 @pytest.mark.parametrize(
@@ -177,7 +177,7 @@ def test_a_late_result_leads_to_where_it_would_have_led_in_time(
         hub.away = False
         train(11)
         ends.append([values(learner, i) for learner in learners for i in range(2)])
-        steps = [(learner.method.steps, learner.method.tokens) for learner in learners]
+        steps = [(learner.method.counters.steps, learner.method.counters.tokens) for learner in learners]
         assert steps == [([6, 2], [60, 20])] * 2
     assert ends[0] == ends[1]
 

@@ -77,7 +77,7 @@ def test_owners_continue_from_a_checkpoint_with_their_residuals(kept, tmp_path):
 
 def test_error_feedback_may_begin_at_a_restart(tmp_path):
     """What was lost before is lost. But where it was on, nothing of it may be missing."""
-    (wire,) = (method.wire for method in started(tmp_path, [Bare()])[1])
+    (wire,) = (method.session.wire for method in started(tmp_path, [Bare()])[1])
     wire.restore({"anchor.0": torch.ones(50)})
     assert not any(residual.any() for residual in wire.residuals().values())
     with pytest.raises(ValueError, match="the residual of fragment 1 is missing"):

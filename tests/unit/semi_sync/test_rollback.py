@@ -128,7 +128,7 @@ def test_nothing_of_the_discarded_history_returns_from_the_error_feedback(method
         poisoned = []
 
         def roll_back():
-            residuals = run.sites[0].method.wire.residuals().values()
+            residuals = run.sites[0].method.session.wire.residuals().values()
             poisoned.extend(bool(residual[POISON]) for residual in residuals)
             way(run, 24)
 

@@ -16,7 +16,7 @@ import pytest
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.sites import load_site, site_names
-from torchtitan_diloco.slurm import folders, nodes
+from torchtitan_diloco.slurm import nodes
 from torchtitan_diloco.slurm.job import job_name
 from torchtitan_diloco.slurm.script import TEMPLATE, common
 
@@ -140,21 +140,6 @@ def test_the_script_of_every_site_is_bash_for_sbatch(render: Render, site: str) 
 def test_the_plain_file_is_the_template() -> None:
     plain = Path(__file__).parents[3] / "slurm" / "island.sbatch"
     assert TEMPLATE.resolve() == plain and plain.read_text().endswith(common())
-
-
-def test_the_plain_file_distinguishes_a_wrong_configuration_from_one_that_is_not_there(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Only the first ends a chain."""
-    file = tmp_path / "run.toml"
-    arguments = ["--job.config_file", str(file), "--island.id", "0"]
-    assert folders.main(arguments) == 1
-    file.write_text(f"{RUN}[job]\nname = 3\n")
-    assert folders.main(arguments) == 2
-    assert "job.name" in capsys.readouterr().err
-    file.write_text(RUN)
-    assert folders.main(arguments) == 0
-    assert capsys.readouterr().out == "outputs/run/island-0\noutputs/run/island-0/checkpoint\n"
 
 
 def test_every_setting_of_the_common_part_has_a_value_in_both(render: Render) -> None:

@@ -18,11 +18,9 @@ from torchtitan_diloco.config.validation.gateways import broken_gateways
 from torchtitan_diloco.config.validation.gossip import broken_gossip
 from torchtitan_diloco.config.validation.merging import broken_merging
 from torchtitan_diloco.config.validation.model import broken_muon
-from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES, broken_range, broken_ranges
+from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.table_rules import broken_tables
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
-
-__all__ = ["RANGES", "RULES", "TABLE_RANGES", "WORLD", "broken_range", "broken_ranges", "broken_relations"]
 
 MESSAGE_MBIT = 8 * 1.048576
 """Size of one message of ``exchange.gloo.data_plane``."""

@@ -9,8 +9,6 @@ from torchtitan_diloco.outer.data_assignment import expand, split
 from torchtitan_diloco.outer.leases import Leases, is_lease, parse_name
 from torchtitan_diloco.outer.places import MOST_SHARDS
 
-Test = Callable[[Any], bool]  # a released name
-
 
 class _Stream(str):
     """The name of a shard's stream or of a lease."""

@@ -12,7 +12,6 @@ from torchtitan_diloco.data.preparing import notebooks, parsers
 from torchtitan_diloco.data.preparing.formats import (
     DELIMITERS,
     HEAD_BYTES,
-    JSONL_SUFFIXES,
     READ_ERRORS,
     BadInput,
     Format,
@@ -25,8 +24,6 @@ from torchtitan_diloco.data.preparing.formats import (
 )
 from torchtitan_diloco.data.preparing.tables import table_texts
 from torchtitan_diloco.errors import UserError, os_reason
-
-__all__ = ["JSONL_SUFFIXES", "DocumentReader"]
 
 
 class DocumentReader:

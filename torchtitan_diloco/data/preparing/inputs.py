@@ -10,7 +10,6 @@ from torchtitan_diloco.data.preparing.formats import format_suffix, is_binary_fi
 from torchtitan_diloco.data.preparing.tables import datasets_files
 from torchtitan_diloco.data.splits import without_topics
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.paths import is_pattern as is_pattern  # a released name of this module
 
 DATASET_PREFIX = "hf:"
 _HIDDEN = re.compile(r"\..*|__MACOSX|__pycache__", re.IGNORECASE)

@@ -11,20 +11,8 @@ import pyarrow.parquet as pq
 from torchtitan_diloco.data.preparing.formats import OnBadRow
 from torchtitan_diloco.errors import UserError
 
-TABLE_SUFFIXES = (".parquet", ".arrow")
 _TEXT_TYPES = ("string", "large_string", "string_view", "binary", "large_binary", "binary_view", "null")
 _ROWS = 1024  # read at once
-
-
-def table_documents(
-    file: BinaryIO, path: Path, text_key: str, setting: str, part: tuple[int, int] | None
-) -> Iterator[str]:
-    """Non-empty texts of the column ``text_key``. part: row groups [begin, end) of a Parquet file; None = all.
-
-    Raises UserError naming the file when it cannot be read or has no such column of text.
-    """
-    texts = table_texts(file, path, text_key, setting, part, path.suffix.removeprefix("."))
-    return (text for text in texts if text and text.strip())
 
 
 def table_texts(
@@ -36,7 +24,11 @@ def table_texts(
     kind: str,
     on_bad: OnBadRow | None = None,
 ) -> Iterator[str | None]:
-    """As `table_documents`, including null and empty texts. ``kind`` is "parquet" or "arrow"."""
+    """Yield the column ``text_key``, including null and empty texts. ``kind`` is "parquet" or "arrow".
+
+    ``part`` is the row groups [begin, end) of a Parquet file; None = all. Raises UserError naming the file when it cannot be
+    read or has no such column of text.
+    """
     row = 0
     try:
         if kind == "parquet":

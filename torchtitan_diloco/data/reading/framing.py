@@ -15,8 +15,8 @@ from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.data.corpus import Corpus, Sequences
 from torchtitan_diloco.data.divided.index import typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
+from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.data.reading.mixture import shares_of
-from torchtitan_diloco.data.reading.samples import Samples
 from torchtitan_diloco.data.tokens.formats import TokenFile, listed_documents
 from torchtitan_diloco.data.tokens.listing import reads_token_files
 from torchtitan_diloco.data.tokens.reader import MappedFile, TokenCorpus

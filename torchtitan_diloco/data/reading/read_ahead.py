@@ -6,8 +6,8 @@ from concurrent.futures import Future
 import numpy as np
 
 from torchtitan_diloco.data.corpus import Sequences
+from torchtitan_diloco.data.reading.joined import Samples, read_mixed
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
-from torchtitan_diloco.data.reading.samples import Samples, read_mixed
 from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.runtime import in_background
 

@@ -13,7 +13,8 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.data.auditing.ledger import LEDGER
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided
-from torchtitan_diloco.data.reading.samples import Identities, Samples, keep_open, reopen
+from torchtitan_diloco.data.reading.joined import Samples
+from torchtitan_diloco.data.reading.samples import Identities, keep_open, reopen
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.migrations.defaults import resolved_choices
 

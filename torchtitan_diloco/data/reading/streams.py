@@ -6,7 +6,7 @@ In a divided corpus, the same holds for each part and its own shards.
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -190,7 +190,3 @@ def check_streams(names: Iterable[str], sources: Sequence[Source]) -> list[str]:
         if source not in by_name or shard >= by_name[source].shards:
             unknown.append(name)
     return unknown
-
-
-Positions = Mapping[str, int]
-"""Samples taken from each stream, over all epochs."""

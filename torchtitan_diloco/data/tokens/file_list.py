@@ -16,11 +16,12 @@ from pathlib import Path
 
 import msgspec
 
-from torchtitan_diloco.data.stamp import cache_folder
-from torchtitan_diloco.data.tokens.formats import TokenFile, reading
+from torchtitan_diloco.data.mapping import reading
+from torchtitan_diloco.data.tokens.formats import TokenFile
 from torchtitan_diloco.data.tokens.listing import SETTING, Location
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.paths import cache_folder
 from torchtitan_diloco.units import first_names
 
 logger = logging.getLogger(__name__)

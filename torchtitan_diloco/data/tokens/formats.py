@@ -28,7 +28,7 @@ from typing import Any
 import numpy as np
 
 from torchtitan_diloco.data.manifest import sha256_file
-from torchtitan_diloco.data.mapping import reading as reading
+from torchtitan_diloco.data.mapping import reading
 from torchtitan_diloco.data.megatron import check_megatron, megatron_files, read_index
 from torchtitan_diloco.data.tokens.listing import SETTING, companions
 from torchtitan_diloco.data.tokens.statistics import IdStatistics

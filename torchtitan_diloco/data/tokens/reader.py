@@ -17,10 +17,9 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.data.corpus import Sequences, check_ids
-from torchtitan_diloco.data.mapping import MAPPED_FILES as MAPPED_FILES
-from torchtitan_diloco.data.mapping import map_file, map_unchanged, on_demand, prefetch
+from torchtitan_diloco.data.mapping import map_file, map_unchanged, on_demand, prefetch, reading
 from torchtitan_diloco.data.megatron import read_index
-from torchtitan_diloco.data.tokens.formats import TokenFile, reading, truncated
+from torchtitan_diloco.data.tokens.formats import TokenFile, truncated
 from torchtitan_diloco.data.tokens.listing import SETTING, companions
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.data.tokens.vocabulary import Vocabulary, vocabulary_of

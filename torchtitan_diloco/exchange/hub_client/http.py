@@ -13,7 +13,6 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Unanswered
 from torchtitan_diloco.net.auth_tokens import TokenFile
 from torchtitan_diloco.net.chunks import CHUNK_S, CONNECT_S, Chunks, Unreachable
-from torchtitan_diloco.net.errors import OTHER_RUN as OTHER_RUN  # a released name of this module
 from torchtitan_diloco.net.errors import Kind, RequestError
 from torchtitan_diloco.net.hedging import LINES, Hedge
 from torchtitan_diloco.net.http_client import (

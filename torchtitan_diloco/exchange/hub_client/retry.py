@@ -8,8 +8,6 @@ import logging
 from collections.abc import Callable
 
 from torchtitan_diloco.errors import HubRefusal, HubUnavailable, UserError
-from torchtitan_diloco.errors import Resumable as Resumable  # a released name of this module
-from torchtitan_diloco.net.errors import OTHER_RUN as OTHER_RUN  # likewise
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.runtime import time
 

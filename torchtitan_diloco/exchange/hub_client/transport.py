@@ -123,15 +123,11 @@ class HubTransport(DecoupledTransport):
         pace = TokenBucket(self._config.max_bytes_per_s)
         return HubLink(self._config, hello.run_id, hello.member, self._config.streams or STREAMS, pace)
 
-    def _connect(self, hello: Hello) -> Link:
-        """Subclasses written for releases up to 0.3.0 override this name."""
-        return self.connect(hello)
-
     def join(self, hello: Hello, state: OuterState) -> Joined:
         self._was_member = hello.incarnation.endswith("+")  # "+" marks a rejoin
         self._may_idle = self._has_own_offline_timeout and not hello.finished
         self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
-        self._connection.open(self._connect(hello))
+        self._connection.open(self.connect(hello))
         early = self.early_download.hand_over(self._connection.pause) if self.early_download else None
         self._session.join(hello, state)
         if early:

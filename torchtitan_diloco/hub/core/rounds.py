@@ -54,7 +54,7 @@ class QuorumRounds(RoundPolicy):
 
     def __init__(self, hub: HubContext, settings: Mapping[str, Any], script: Script | None = None) -> None:
         """Raises ValueError or TypeError for invalid settings."""
-        super().__init__(getattr(hub, "context", hub))  # released callers pass the coordinator
+        super().__init__(hub)
         self._script = script
         defaults = asdict(DecoupledConfig())
         self._options = options = DecoupledConfig(

@@ -10,10 +10,11 @@ from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.hub_protocol import Pending, Unknown
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.merger import Merger
-from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA
 from torchtitan_diloco.outer.outliers import describe_outliers
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, select_participants, settled
+from torchtitan_diloco.outer.shares import Weight, weights
 from torchtitan_diloco.outer.state import FragmentState, OuterStepResult
 
 

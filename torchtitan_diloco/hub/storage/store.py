@@ -42,7 +42,6 @@ from torchtitan_diloco.errors import OtherRelease, UserError, unwritable
 from torchtitan_diloco.hub.remote_tensor import digest_of
 from torchtitan_diloco.hub.storage import discarded
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
-from torchtitan_diloco.hub.storage.journal import CHECKSUM as CHECKSUM
 from torchtitan_diloco.hub.storage.journal import JournalIndex, checked, with_checksum
 from torchtitan_diloco.hub.storage.milestones import HubMilestones
 from torchtitan_diloco.hub.storage.ownership import JOURNAL, REQUESTS

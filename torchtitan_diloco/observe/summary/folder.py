@@ -15,8 +15,6 @@ from msgspec.structs import replace
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
-from torchtitan_diloco.observe.summary.island_log import BLOCK as BLOCK  # a released name
-from torchtitan_diloco.observe.summary.island_log import LEASE_S as LEASE_S  # a released name
 from torchtitan_diloco.observe.summary.island_log import IslandLog
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged

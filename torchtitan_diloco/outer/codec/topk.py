@@ -19,7 +19,6 @@ from torchtitan_diloco.outer.codec.constants import int32
 from torchtitan_diloco.outer.codec.integer import Quantizer
 from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
 
-PLACE_BITS = 12
 MAGNITUDE_BITS = 0x7FFFF000
 
 

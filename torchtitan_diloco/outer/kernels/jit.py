@@ -14,8 +14,6 @@ from typing import Any
 
 logger = logging.getLogger(__name__)
 
-MOST_THREADS = 2
-"""Kept for programs written against earlier versions. The kernels now serve any number of threads."""
 
 LARGE = 16_000_000
 """Fragment size in elements (64 MB of float32) from which the outer step justifies numba's cost of a second and 100 MB."""

@@ -13,8 +13,9 @@ from torchtitan_diloco.outer.codec import Codec
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.merge.merger import Merger, Segment
-from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights_of
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, weights_of
 from torchtitan_diloco.outer.sharded import read_bytes
+from torchtitan_diloco.outer.shares import Weight
 
 WEIGHT = struct.Struct("<d")
 

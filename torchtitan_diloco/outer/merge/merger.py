@@ -14,7 +14,8 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.merge.consensus import ConsensusSums
 from torchtitan_diloco.outer.merge.linear import Destination, Sum, encode_sums
 from torchtitan_diloco.outer.merge.slices import cut
-from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, mean, weights_of
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, mean, weights_of
+from torchtitan_diloco.outer.shares import Weight
 
 DELTA = "delta"
 

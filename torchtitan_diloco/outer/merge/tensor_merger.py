@@ -32,9 +32,10 @@ from torchtitan_diloco.outer.merge.parallel import run_in_order
 from torchtitan_diloco.outer.merge.registry import MEAN, MergeRule, merge_tensor
 from torchtitan_diloco.outer.merge.rules import MergeContext, rda
 from torchtitan_diloco.outer.merge.slices import group_tensors
-from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights_of
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, weights_of
 from torchtitan_diloco.outer.moments import EXP_AVG_SQ, MOMENTS, MomentSchedule
 from torchtitan_diloco.outer.sharded import read_bytes
+from torchtitan_diloco.outer.shares import Weight
 
 HEADER = struct.Struct("<q5dB15x")
 """The slot, the slice's ``ConsensusSums`` and a bit for each chosen moment, padded to a cache line."""

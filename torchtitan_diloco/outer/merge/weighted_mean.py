@@ -10,11 +10,7 @@ from torchtitan_diloco.outer.codec import Plan, SlicedPlan
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import LazyTiles, regrouped
 from torchtitan_diloco.outer.merge.consensus import ConsensusSums
-from torchtitan_diloco.outer.shares import Weight as Weight
-from torchtitan_diloco.outer.shares import weights as weights
-
-ELEMENTWISE = frozenset({"mean"})
-"""Merge rules that give the same bits on every CPU, so that each island may compute them itself."""
+from torchtitan_diloco.outer.shares import Weight, weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,16 +66,6 @@ class Merged:
         """Cover the delta with tiles, each with the functions that the caller must run to complete it, on any thread."""
         jobs = self.pieces.take() if isinstance(self.pieces, LazyTiles) else []
         return regrouped(jobs, self.whole().numel())
-
-    def pieces_of(self, length: int) -> Iterator[slice]:
-        """Regroup the tiles into ``length`` values each. Kept for programs written against earlier versions."""
-        start = 0
-        for piece in self.pieces:
-            while piece.stop - start >= length:
-                yield slice(start, start + length)
-                start += length
-        if start < self.delta.numel():
-            yield slice(start, self.delta.numel())
 
 
 def weights_of(contributions: Sequence[Contribution], kind: Weight) -> list[float]:

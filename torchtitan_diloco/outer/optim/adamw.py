@@ -7,9 +7,9 @@ from typing import Self
 import numpy as np
 import torch
 
-from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
-from torchtitan_diloco.outer.optim.registry import VARIANCE, OuterSettings
+from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER, VARIANCE, OuterSettings
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

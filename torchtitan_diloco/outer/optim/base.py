@@ -16,7 +16,7 @@ from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
-from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER as MOMENTUM_BUFFER
+from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,9 +14,9 @@ import torch
 from torchtitan_diloco.outer.adaptive import FADE, SETTING, HeaviestDelta
 from torchtitan_diloco.outer.kernels.jit import ready
 from torchtitan_diloco.outer.norms import StepNorms
-from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
-from torchtitan_diloco.outer.optim.registry import OuterSettings
+from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER, OuterSettings
 
 
 @lru_cache(maxsize=16)

@@ -13,7 +13,8 @@ from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.offload import offload
-from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
 from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, map_parts
 from torchtitan_diloco.outer.state import FragmentState, OuterStepResult, StateStorage, step_into
 from torchtitan_diloco.semi_sync.gateways.checksum import ShardedChecksum

@@ -1,4 +1,4 @@
-"""A third-party codec written against release 0.1: eight bytes a value."""
+"""A third-party codec: eight bytes a value."""
 
 from dataclasses import dataclass
 

@@ -1,11 +1,11 @@
-"""Third-party methods written against release 0.1: a subclass of DiLoCo, and one built on the abstract base."""
+"""Third-party methods: a subclass of DiLoCo, and one built on the abstract base."""
 
 from typing import Any
 
 import torch
 
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
-from torchtitan_diloco.semi_sync.method import SemiSync, Setup, register_semi_sync
+from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 
 @register_semi_sync("acme")

@@ -1,4 +1,4 @@
-"""An outer optimizer with options and state, written for release 0.4.0."""
+"""An outer optimizer with options and state."""
 
 from dataclasses import dataclass
 

@@ -1,13 +1,19 @@
-"""A third-party transport written against release 0.1. It implements only the abstract methods, by delegating to a hub."""
+"""A third-party transport. It implements only the abstract methods, by delegating to a hub."""
 
 import torch
 
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.deal import Merge
-from torchtitan_diloco.exchange.hub import HubTransport
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.exchange.transport import Hello, Joined, Transport, Waiting, register_transport
-from torchtitan_diloco.outer.policy import Header
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.exchange.peer.transfer_plan import Merge
+from torchtitan_diloco.exchange.transport import (
+    Hello,
+    Joined,
+    Outcome,
+    Transport,
+    Waiting,
+    register_transport,
+)
+from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 
 SENT: list[int] = []

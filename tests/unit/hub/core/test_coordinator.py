@@ -32,21 +32,21 @@ from torchtitan_diloco.outer.state import OuterState
 
 
 def tokens(hub: Hub) -> int:
-    assert hub.state is not None
-    return hub.state.tokens_total
+    assert hub.run.state is not None
+    return hub.run.state.tokens_total
 
 
 def test_a_run_is_bootstrapped_by_the_longest_history_once_all_are_there() -> None:
     hub = a_hub()
     commit(hub, a_run(hub), 0)
-    assert hub.state is not None
+    assert hub.run.state is not None
     veteran, fresh, again = Talker(a_hub(), 1), Talker(a_hub(), 0), a_hub()
     veteran.hub = fresh.hub = again
-    veteran.state.restore(hub.state.describe(), hub.state.tensors())
+    veteran.state.restore(hub.run.state.describe(), hub.run.state.tensors())
     assert "2 islands; islands present: 0" in fresh.join()["why"]
     assert veteran.join()["status"] == "take"
     assert fresh.join()["status"] == "take"
-    assert again.state is not None and again.state.describe() == hub.state.describe()
+    assert again.run.state is not None and again.run.state.describe() == hub.run.state.describe()
 
 
 def test_other_settings_are_refused_and_named_but_who_is_alone_may_change_them() -> None:
@@ -80,8 +80,8 @@ def test_requests_are_idempotent() -> None:
     hub = a_hub()
     talkers = a_run(hub)
     commit(hub, talkers, 0)
-    assert hub.state is not None
-    before = hub.state.describe()
+    assert hub.run.state is not None
+    before = hub.run.state.describe()
     for talker in talkers:
         assert talker.say(0)["status"] == "committed"
         with pytest.raises(RequestError, match="does not accept a payload") as refusal:
@@ -91,7 +91,7 @@ def test_requests_are_idempotent() -> None:
         hub.admit(talker.member, 0)
         assert talker.beat() == {"member": True, "settling": False}
         assert hub.withdraw(talker.member, 0)["status"] == "committed"
-    assert not merge(hub) and hub.state.describe() == before and not hub.open
+    assert not merge(hub) and hub.run.state.describe() == before and not hub.run.open
 
 
 def test_who_has_withdrawn_is_waited_for_until_it_leaves_as_the_others_may_be_to_stop_as_well() -> None:
@@ -220,7 +220,7 @@ def test_live_straggler_delays_one_slot_and_pins_no_memory() -> None:
         assert merge(hub) and a.outcome(slot)["participants"] == (0,)
         a.take()
         live(hub, clock, 1, a, b)
-    assert not hub.payloads
+    assert not hub.run.payloads
     assert b.say(1)["status"] == "behind"
     b.take()
     a.say(9)
@@ -239,7 +239,7 @@ def test_slots_are_settled_in_their_order() -> None:
     assert not merge(hub)
     for talker in talkers:
         talker.send(0)
-    assert merge(hub) and merge(hub) and sorted(hub.records) == [0, 1]
+    assert merge(hub) and merge(hub) and sorted(hub.run.records) == [0, 1]
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ def test_a_slot_with_nothing_to_merge_fails_and_changes_nothing(
     for talker in a_run(hub):
         reply = talker.say(0, **how)
     assert reply["status"] == "failed" and reason in reply["reason"]
-    assert tokens(hub) == 0 and hub.state is not None and hub.state.slot == 1
+    assert tokens(hub) == 0 and hub.run.state is not None and hub.run.state.slot == 1
 
 
 def test_a_new_start_of_an_island_takes_the_place_of_what_its_predecessor_had_sent() -> None:
@@ -307,7 +307,7 @@ def test_a_slot_that_the_run_does_not_have_is_refused() -> None:
     slots = spec_of().clock().slots
     with pytest.raises(RequestError, match=f"has {slots} slots; slot {slots} is out of range"):
         a.say(slots)
-    assert not hub.open
+    assert not hub.run.open
 
 
 def test_a_state_stays_as_it_is_while_a_joiner_reads_it() -> None:
@@ -344,9 +344,9 @@ def a_run_that_lost_its_hub(folder: Path) -> tuple[Hub, Talker, Talker]:
     held = b.state.copy()
     commit(hub, [a, b], 3)
     b.state = held
-    hub.store.close()
+    hub.run.store.close()
     again = restarted(folder)
-    assert again.state is not None and again.state.slot == 0
+    assert again.run.state is not None and again.run.state.slot == 0
     back(again, a, b)
     return again, a, b
 
@@ -362,9 +362,9 @@ def test_after_a_restart_the_islands_bring_back_all_that_was_committed(tmp_path:
     assert replies[0]["status"] == ("take" if one is a else "wait")
     a.enter()
     b.enter()
-    assert hub.state is not None and hub.state.lineage == lineage == b.state.lineage
+    assert hub.run.state is not None and hub.run.state.lineage == lineage == b.state.lineage
     commit(hub, [a, b], 4)
-    hub.store.close()
+    hub.run.store.close()
 
 
 def test_lost_commit_is_repeated_once_no_island_holds_it(tmp_path: Path) -> None:
@@ -374,9 +374,9 @@ def test_lost_commit_is_repeated_once_no_island_holds_it(tmp_path: Path) -> None
     assert b.join()["status"] == "take"
     a.enter()
     b.enter()
-    assert hub.state is not None and hub.state.slot == 3
+    assert hub.run.state is not None and hub.run.state.slot == 3
     commit(hub, [a, b], 3)
-    hub.store.close()
+    hub.run.store.close()
 
 
 def test_after_a_restart_the_first_island_back_does_not_continue_alone(tmp_path: Path) -> None:
@@ -385,7 +385,7 @@ def test_after_a_restart_the_first_island_back_does_not_continue_alone(tmp_path:
     a, b = a_run(hub)
     for slot in range(3):
         commit(hub, [a, b], slot)
-    hub.store.close()
+    hub.run.store.close()
     again = restarted(tmp_path, clock)
     back(again, a, b)
     a.enter()
@@ -397,7 +397,7 @@ def test_after_a_restart_the_first_island_back_does_not_continue_alone(tmp_path:
     assert not a.beat()["settling"]
     commit(again, [a, b], 3)
     assert a.outcome(3)["participants"] == (0, 1)
-    again.store.close()
+    again.run.store.close()
 
 
 def test_after_a_restart_an_island_that_stays_away_is_not_waited_for_for_long(tmp_path: Path) -> None:
@@ -405,7 +405,7 @@ def test_after_a_restart_an_island_that_stays_away_is_not_waited_for_for_long(tm
     hub = a_hub(store=FileStore(tmp_path))
     a, b = a_run(hub)
     commit(hub, [a, b], 0)
-    hub.store.close()
+    hub.run.store.close()
     again = restarted(tmp_path, clock)
     back(again, a)
     a.enter()
@@ -416,7 +416,7 @@ def test_after_a_restart_an_island_that_stays_away_is_not_waited_for_for_long(tm
         a.beat()
         again.tick()
     assert merge(again) and a.outcome(1)["participants"] == (0,)
-    again.store.close()
+    again.run.store.close()
 
 
 def test_islands_that_began_from_other_seeds_do_not_mix_them() -> None:
@@ -433,7 +433,7 @@ def test_islands_that_began_from_other_seeds_do_not_mix_them() -> None:
     b.join()
     a.join()
     assert b.join()["status"] == "take"
-    assert hub.state is not None and not hub.state.states[0].anchor.any()
+    assert hub.run.state is not None and not hub.run.state.states[0].anchor.any()
 
 
 def test_sole_joiner_starts_at_the_run_step_after_a_restart(
@@ -444,12 +444,12 @@ def test_sole_joiner_starts_at_the_run_step_after_a_restart(
     talkers = a_run(hub)
     for slot in range(3):
         commit(hub, talkers, slot)
-    hub.store.close()
+    hub.run.store.close()
     again = restarted(tmp_path)
-    assert again.step == spec_of().clock().due(2) > 0
+    assert again.handshake.step == spec_of().clock().due(2) > 0
     fresh = Talker(again, 1, "b")
-    assert fresh.join()["step"] == again.step
-    again.store.close()
+    assert fresh.join()["step"] == again.handshake.step
+    again.run.store.close()
 
 
 def test_joiner_starts_at_the_extrapolated_step() -> None:
@@ -486,7 +486,7 @@ def a_stopped_run(folder: Path, clock: Clock) -> tuple[Hub, list[Talker]]:
         commit(hub, talkers, slot)
     for talker in talkers:
         hub.leave(talker.member, "done")
-    hub.store.close()
+    hub.run.store.close()
     again = restarted(folder, clock)
     back(again, *talkers)
     return again, talkers
@@ -500,9 +500,9 @@ def test_sole_island_may_extend_a_finished_run(tmp_path: Path) -> None:
     with pytest.raises(RequestError, match=r"training.steps: 4000 here, 5000 in the run"):
         b.join()
     b.enter(**more)
-    assert hub.state is not None and [held.digest for held in hub.state.states] == digests
+    assert hub.run.state is not None and [held.digest for held in hub.run.state.states] == digests
     commit(hub, [a, b], 3)
-    hub.store.close()
+    hub.run.store.close()
     assert (found := FileStore(tmp_path).load()) is not None
     assert found.spec.settings["training.steps"] == 5000
 
@@ -527,9 +527,9 @@ def test_settings_of_a_stopped_run_may_change_once_nobody_may_come_back_to_the_o
         a.join(**changed)
     a.enter(amend=True, **changed)
     b.enter(**changed)
-    assert hub.state is not None and hub.state.optimizer.lr == 0.3
+    assert hub.run.state is not None and hub.run.state.optimizer.lr == 0.3
     commit(hub, [a, b], 3)
-    hub.store.close()
+    hub.run.store.close()
 
 
 def test_an_amendment_can_split_the_data_of_an_own_loader(tmp_path: Path) -> None:
@@ -539,7 +539,7 @@ def test_an_amendment_can_split_the_data_of_an_own_loader(tmp_path: Path) -> Non
     a.enter(amend=True, **{"data.loader_ranks": 2})
     with pytest.raises(RequestError, match="loader_ranks: None here, 2 in the run"):
         b.join()
-    hub.store.close()
+    hub.run.store.close()
 
 
 @pytest.mark.parametrize("changed", [{"semi_sync.outer.momentum": 0.0}, {"semi_sync.method": "local_sgd"}])
@@ -550,7 +550,7 @@ def test_a_change_that_the_state_does_not_fit_is_refused(tmp_path: Path, changed
     with pytest.raises(RequestError, match="this cannot be changed in a run"):
         a.join(amend=True, **changed)
     a.enter()
-    hub.store.close()
+    hub.run.store.close()
 
 
 @pytest.mark.parametrize(
@@ -573,7 +573,7 @@ def test_an_amendment_changes_only_the_listed_settings(tmp_path: Path, key: str,
     with pytest.raises(RequestError, match=f"{key} cannot be changed in a run, even with island.amend"):
         a.join(amend=True, **{key: value})
     a.enter()
-    hub.store.close()
+    hub.run.store.close()
 
 
 @pytest.mark.parametrize("section", ["merge", "outer", "codec", "optimizer_state"])
@@ -586,7 +586,7 @@ def test_a_setting_that_the_hub_would_have_to_compute_with_must_be_known(
     spec["settings"][f"semi_sync.{section}.clip"] = 0.5
     with pytest.raises(OtherRelease, match=f"sets semi_sync.{section}.clip, .* upgrade the hub"):
         RunSpec.from_json(spec)
-    hub.store.close()
+    hub.run.store.close()
 
 
 def test_while_others_are_in_the_run_nobody_changes_it() -> None:
@@ -647,11 +647,13 @@ def test_a_newcomer_whose_history_has_more_tokens_than_the_running_one_brings_it
     assert b.join()["status"] == "take"
     b.take()
     hub.admit(b.member, b.state.slot)
-    assert hub.state is not None and hub.state.describe()["fragments"] == longer.describe()["fragments"]
+    assert (
+        hub.run.state is not None and hub.run.state.describe()["fragments"] == longer.describe()["fragments"]
+    )
     assert a.outcome(2)["status"] == "behind"
     a.take()
 
-    commit(hub, [a, b], hub.state.slot)
+    commit(hub, [a, b], hub.run.state.slot)
 
 
 def test_a_newcomer_whose_diverged_history_has_fewer_tokens_takes_the_hubs() -> None:
@@ -693,14 +695,14 @@ def test_late_joiner_cannot_change_a_finished_run(steps: int, brings: bool) -> N
         commit(hub, talkers, slot)
     for talker in talkers:
         hub.leave(talker.member, "done")
-    assert hub.state is not None
-    ended = hub.state.describe()["fragments"]
+    assert hub.run.state is not None
+    ended = hub.run.state.describe()["fragments"]
     late = Talker(hub, 1, "again")
     late.state = went_on(begun, 3, 1000, 1)
     longer = late.state.describe()["fragments"]
     late.enter(**{"training.steps": steps})
-    assert late.state.describe()["fragments"] == hub.state.describe()["fragments"]
-    assert hub.state.describe()["fragments"] == (longer if brings else ended)
+    assert late.state.describe()["fragments"] == hub.run.state.describe()["fragments"]
+    assert hub.run.state.describe()["fragments"] == (longer if brings else ended)
 
 
 def test_a_backlog_of_merges_does_not_starve_a_rollback() -> None:

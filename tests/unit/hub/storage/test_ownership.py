@@ -23,7 +23,7 @@ def leave_state(folder: Path, run_id: str, name: str = "trial") -> None:
     claim(folder, run_id, name)
     hub = a_hub(store=FileStore(folder))
     commit(hub, a_run(hub), 0)
-    hub.store.close()
+    hub.run.store.close()
 
 
 def state_of(folder: Path) -> object:

@@ -19,7 +19,7 @@ def a_stored_run(folder: Path, slots: int = 5, every: int = 1) -> Hub:
     talkers = a_run(hub)
     for slot in range(slots):
         commit(hub, talkers, slot)
-    hub.store.close()
+    hub.run.store.close()
     return hub
 
 
@@ -33,13 +33,13 @@ def loaded(folder: Path) -> Hub:
 
 def test_what_was_stored_comes_back(tmp_path: Path) -> None:
     before, after = a_stored_run(tmp_path), loaded(tmp_path)
-    assert before.state is not None and after.state is not None
-    assert after.state.describe() == before.state.describe()
-    for name, tensor in before.state.tensors().items():
-        assert after.state.tensors()[name].equal(tensor)
-    assert after.records == before.records
+    assert before.run.state is not None and after.run.state is not None
+    assert after.run.state.describe() == before.run.state.describe()
+    for name, tensor in before.run.state.tensors().items():
+        assert after.run.state.tensors()[name].equal(tensor)
+    assert after.run.records == before.run.records
     assert after.run.spec == before.run.spec
-    assert after.store.epoch > before.store.epoch
+    assert after.run.store.epoch > before.run.store.epoch
 
 
 def test_what_the_hubs_encoding_has_lost_survives_a_restart(tmp_path: Path) -> None:
@@ -50,21 +50,21 @@ def test_what_the_hubs_encoding_has_lost_survives_a_restart(tmp_path: Path) -> N
         talkers = a_run(hub, **codec)
         for slot in range(8):
             if restart and slot == 5:
-                hub.store.close()
+                hub.run.store.close()
                 hub = a_hub(store=FileStore(folder))
                 for talker in talkers:
                     talker.hub = hub
                     talker.enter(**codec)
             commit(hub, talkers, slot)
-        hub.store.close()
-        assert hub.state is not None
-        return [state.digest for state in hub.state.states]
+        hub.run.store.close()
+        assert hub.run.state is not None
+        return [state.digest for state in hub.run.state.states]
 
     assert run(tmp_path / "restarted", True) == run(tmp_path / "not", False)
 
 
 def test_an_empty_folder_is_a_hub_that_nobody_has_come_to(tmp_path: Path) -> None:
-    assert loaded(tmp_path / "new" / "folder").state is None
+    assert loaded(tmp_path / "new" / "folder").run.state is None
 
 
 def test_only_the_files_of_the_last_save_are_kept(tmp_path: Path) -> None:
@@ -112,15 +112,15 @@ def test_a_damaged_line_of_the_journal_is_named(tmp_path: Path, how: str) -> Non
 
 @pytest.mark.parametrize("how", ["truncated", "emptied", "0", "0.3", "0.7", "1"])
 def test_a_damaged_epoch_is_named_or_leads_to_a_later_one(tmp_path: Path, how: str) -> None:
-    epoch = a_stored_run(tmp_path).store.epoch
+    epoch = a_stored_run(tmp_path).run.store.epoch
     damage(tmp_path / "epoch", how)
     try:
-        later = loaded(tmp_path).store.epoch
+        later = loaded(tmp_path).run.store.epoch
     except UserError as error:
         if "epoch is damaged; remove it" not in str(error):
             raise
         (tmp_path / "epoch").unlink()
-        later = loaded(tmp_path).store.epoch
+        later = loaded(tmp_path).run.store.epoch
     assert later >= epoch
 
 
@@ -132,10 +132,10 @@ def test_a_torn_last_line_of_the_journal_is_removed_and_the_next_one_is_whole(tm
     journal.write_bytes(b"".join(lines[:-1]) + lines[-1][:-20])
     store = FileStore(tmp_path)
     hub = a_hub(store=store)
-    assert sorted(hub.records) == [0, 1, 2]
+    assert sorted(hub.run.records) == [0, 1, 2]
     store.commit(SlotRecord(3, "failed", (0, 1), reason="a test"), [0, 1])
     store.close()
-    assert loaded(tmp_path).records[3].reason == "a test"
+    assert loaded(tmp_path).run.records[3].reason == "a test"
     assert len(journal.read_bytes().splitlines()) == 4
 
 
@@ -149,9 +149,9 @@ def test_a_second_hub_on_the_folder_fences_the_first(tmp_path: Path) -> None:
     assert second.epoch > first.epoch
     with pytest.raises(Fenced, match=f"another hub, epoch {second.epoch}, was started on"):
         first.commit(SlotRecord(1, "failed", (0,)), [0])
-    assert hub.run.spec is not None and hub.state is not None
+    assert hub.run.spec is not None and hub.run.state is not None
     with pytest.raises(Fenced):
-        first.save(Snapshot(hub.run.spec, hub.state))
+        first.save(Snapshot(hub.run.spec, hub.run.state))
     second.commit(SlotRecord(1, "failed", (0,)), [0])
     first.close()
     second.close()
@@ -193,12 +193,12 @@ def test_a_hub_that_ends_in_good_order_saves_all_that_it_holds(tmp_path: Path) -
     for slot in range(5):
         commit(hub, talkers, slot)
     hub.finish()
-    hub.store.close()
+    hub.run.store.close()
     after = loaded(tmp_path)
-    assert hub.state is not None and after.state is not None
-    assert after.state.describe() == hub.state.describe()
-    for name, tensor in hub.state.tensors().items():
-        assert after.state.tensors()[name].equal(tensor)
+    assert hub.run.state is not None and after.run.state is not None
+    assert after.run.state.describe() == hub.run.state.describe()
+    for name, tensor in hub.run.state.tensors().items():
+        assert after.run.state.tensors()[name].equal(tensor)
 
 
 @pytest.mark.parametrize("kept", [0, 1, 4])
@@ -233,7 +233,7 @@ def test_a_line_that_a_fenced_hub_has_left_is_no_damage(tmp_path: Path) -> None:
     second.commit(SlotRecord(1, "failed", (0,), reason="of the second"), [0])
     for store in (first, second):
         store.close()
-    assert loaded(tmp_path).records[1].reason == "of the second"
+    assert loaded(tmp_path).run.records[1].reason == "of the second"
     assert len((tmp_path / "journal.jsonl").read_bytes().splitlines()) == 3
 
 
@@ -257,20 +257,20 @@ def test_lines_lost_behind_the_manifest_are_brought_back_by_the_island_that_hold
     talkers = a_run(hub)
     for slot in range(3):
         commit(hub, talkers, slot)
-    hub.store.close()
+    hub.run.store.close()
     journal = tmp_path / "journal.jsonl"
     journal.write_bytes(b"".join(journal.read_bytes().splitlines(keepends=True)[:-1]))
     again = a_hub(store=FileStore(tmp_path))
-    assert sorted(again.records) == [0, 1]
+    assert sorted(again.run.records) == [0, 1]
     for talker in talkers:
         talker.hub = again
     for act in (Talker.join, Talker.enter):
         for talker in talkers:
             act(talker)
-    assert again.state is not None and again.state.describe() == talkers[0].state.describe()
-    assert again.state.slot == 3
+    assert again.run.state is not None and again.run.state.describe() == talkers[0].state.describe()
+    assert again.run.state.slot == 3
     commit(again, talkers, 3)
-    again.store.close()
+    again.run.store.close()
 
 
 def test_a_restart_does_not_hold_the_journal_in_memory(tmp_path: Path) -> None:
@@ -281,7 +281,7 @@ def test_a_restart_does_not_hold_the_journal_in_memory(tmp_path: Path) -> None:
             file.write(with_checksum({"number": number, "record": record, "generation": 1}) + b"\n")
     tracemalloc.start()
     try:
-        assert loaded(tmp_path).records == before.records
+        assert loaded(tmp_path).run.records == before.run.records
         assert tracemalloc.get_traced_memory()[1] < 5e6  # of 20 MB
     finally:
         tracemalloc.stop()

@@ -16,7 +16,8 @@ from torchtitan_diloco.config.schema.outer import CodecConfig, OuterConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.adaptive import FADE_SETTING, SETTING, HeaviestDelta
-from torchtitan_diloco.outer.merge.weighted_mean import Merged, weights
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
+from torchtitan_diloco.outer.shares import weights
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.outer_factory import build_optimizer
@@ -77,7 +78,7 @@ def adaptive_fleet(network, folder, step_s, steps, options=None, **settings):
 
 def anchor_of(fleet):
     """Return the steps of each island that have reached the first fragment, on which all islands and the hub agree."""
-    states = [site.method.outer for site in fleet.sites] + [fleet.network.hub.state]
+    states = [site.method.outer for site in fleet.sites] + [fleet.network.hub.run.state]
     assert len({tuple(each.digest for each in state.states) for state in states}) == 1
     return states[0].states[0].anchor.numpy()
 
@@ -130,7 +131,7 @@ def test_work_saved_during_an_outage_is_merged_with_its_discount_even_alone(max_
         first, second = fleet.sites
         fleet.cut(1, 16.5, 100)
         fleet.run(lambda: first.run_job(140), lambda: second.run_job(48))
-        before, saved = network.hub.state.states[0].anchor[1].item(), len(network.store.journal)
+        before, saved = network.hub.run.state.states[0].anchor[1].item(), len(network.store.journal)
         fleet.run(lambda: second.run_job(20))
         record = next(r for r in network.store.journal[saved:] if r.participants and not r.slot % 2)
     lost = second.method.token_account.counts().lost
@@ -138,9 +139,9 @@ def test_work_saved_during_an_outage_is_merged_with_its_discount_even_alone(max_
         assert sum(lost.values()) > 30 * 64 and not record.discounts
         return
     assert not any(lost.values()) and record.weights == (1.0,) and 1 / 20 < record.discounts[0] < 1 / 12
-    assert second.method.outer.states[0].digest == network.hub.state.states[0].digest
+    assert second.method.outer.states[0].digest == network.hub.run.state.states[0].digest
     # The island has saved more than 32 steps, and adds at most 20 new ones.
-    assert 10 < network.hub.state.states[0].anchor[1].item() - before < 24
+    assert 10 < network.hub.run.state.states[0].anchor[1].item() - before < 24
     assert SlotRecord.from_json(json.loads(json.dumps(record.to_json()))) == record
 
 

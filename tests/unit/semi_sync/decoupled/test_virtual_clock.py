@@ -34,7 +34,7 @@ def simulate(
     seconds = step_s if callable(step_s) else step_s.__getitem__
     run = VirtualRun(config, steps, replicas, train, seconds, folder=folder, more=data, **network).run()
     for island, each in zip(run.islands, toys, strict=True):
-        assert island.outer.lineage == run.hub.state.lineage
+        assert island.outer.lineage == run.hub.run.state.lineage
         assert torch.equal(each.values(), toys[0].values()) and each.values().isfinite().all()
         if island.setup.ledger:
             island.setup.ledger.close()
@@ -151,15 +151,15 @@ def test_an_island_half_as_fast_joins_every_merge_and_loses_no_step(tmp_path: Pa
     assert run.participants == 3 and run.goodput > 0.95
     assert toys[0].trained == 120 and toys[2].trained <= 62
     tokens = sum(10 * (toy.island + 1) * toy.trained for toy in toys)
-    assert [state.tokens for state in run.hub.state.states] == [tokens] * 4
+    assert [state.tokens for state in run.hub.run.state.states] == [tokens] * 4
     (epoch,) = audit_run([tmp_path]).epochs
     assert (epoch.consumed, epoch.lost) == (sum(toy.trained for toy in toys), 0)
 
 
 def test_a_slow_link_skips_slots_instead_of_blocking() -> None:
     run, toys = simulate(config_of(2), 100, [1, 1], upload_s=lambda header: 19)
-    assert len(run.records) < run.hub.clock.slots / 2 + 2
-    assert [state.tokens for state in run.hub.state.states] == [30 * toys[0].trained] * 2
+    assert len(run.records) < run.hub.run.clock.slots / 2 + 2
+    assert [state.tokens for state in run.hub.run.state.states] == [30 * toys[0].trained] * 2
 
 
 @pytest.mark.ci

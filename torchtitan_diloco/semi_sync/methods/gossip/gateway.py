@@ -10,13 +10,13 @@ from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.compared import FINGERPRINT
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.runtime import in_background, time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.membership import GossipMembership
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import Mixer
 from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState
 from torchtitan_diloco.semi_sync.methods.gossip.turns import turn_of
-from torchtitan_diloco.semi_sync.waiting import in_background, wait_for
+from torchtitan_diloco.semi_sync.waiting import wait_for
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from torchtitan_diloco.outer.gossip import blocks_of
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.runtime import in_background, time
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.guard import round_fields
 from torchtitan_diloco.semi_sync.loss_guard import LossGuard, Verdict
@@ -32,7 +32,6 @@ from torchtitan_diloco.semi_sync.methods.gossip.tokens import count_merged, stre
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
-from torchtitan_diloco.semi_sync.waiting import in_background
 
 logger = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from torchtitan_diloco.exchange.gossip.session import Session
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.gossip import pair_of
-from torchtitan_diloco.outer.merge.weighted_mean import weights
 from torchtitan_diloco.outer.outliers import DeltaReport
+from torchtitan_diloco.outer.shares import weights
 from torchtitan_diloco.semi_sync.methods.gossip.guard import (
     Finding,
     findings_in,

@@ -19,9 +19,7 @@ import torch
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.collectives import first_line
 from torchtitan_diloco.island.replica import combine
-from torchtitan_diloco.outer.data_assignment import expand as expand  # a released name of this module
 from torchtitan_diloco.outer.data_assignment import held_streams, share_of
-from torchtitan_diloco.outer.data_assignment import stream as stream  # a released name of this module
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Discarded, SemiSync, Setup, register_semi_sync
