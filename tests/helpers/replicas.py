@@ -28,6 +28,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.semi_sync import Setup
 from torchtitan_diloco.semi_sync.methods.sync.method import GradientSync
 
@@ -167,6 +168,7 @@ class Learner:
     feed: Feed | None = None
     at: Mapping[int, Callable[["Learner"], None]] = field(default_factory=dict)
     patience_s: float = HANG_S
+    defaults: RunDefaults = field(default_factory=RunDefaults)
 
     def __post_init__(self) -> None:
         self.norms: dict[int, float] = {}
@@ -194,6 +196,7 @@ class Learner:
                 feed=self.feed,
                 ledger=Ledger(self.folder / f"island-{self.number}", self.number) if self.feed else None,
                 make_lockstep=self.open,
+                defaults=self.defaults,
                 replica=Replica([self.model], [self.optimizer], self.backwards),
             )
         )

@@ -9,8 +9,8 @@ from harness.hub_islands import RUN
 from harness.real_run import RunFolder
 from tests.helpers.doc_pages import blocks, commands, follow, running
 from tests.helpers.hub_process import HubProcess
+from tests.helpers.releases import unpack
 from tests.helpers.timeouts import HANG_S, until
-from tests.integration.hub.test_released_peers import RELEASES, unpack
 from tests.slurm.cluster import free_port
 
 pytestmark = [pytest.mark.titan03, pytest.mark.timeout(1200)]
@@ -80,7 +80,7 @@ def test_an_island_stops_and_returns_through_torchtitans_entry_point(start, tmp_
 
 def test_a_run_of_0_5_0_resumes_and_moves_to_a_hub_and_back(start, tmp_path, tmp_path_factory):
     run = RunFolder(tmp_path / "outputs" / RUN)
-    released = {"PYTHONPATH": str(unpack(RELEASES["0.5.0"], tmp_path_factory.mktemp("released")))}
+    released = {"PYTHONPATH": str(unpack("a70d58ec", tmp_path_factory.mktemp("released")))}
 
     file = tmp_path / "run.toml"
     text = file.read_text().replace("[job]\nedition = 2", "[checkpoint]\nenable = true")
@@ -96,9 +96,8 @@ def test_a_run_of_0_5_0_resumes_and_moves_to_a_hub_and_back(start, tmp_path, tmp
         stop(*processes)
 
     train([0, 1], island(0, **released), island(1, **released))
-    # The sites upgrade one after the other.
-    upgraded, older = island(0), island(1, **released)
-    train([0, 1], older)
+    upgraded = island(0)
+    train([0, 1], island(1))
     train([0], upgraded)
     train([0], island(0))
 

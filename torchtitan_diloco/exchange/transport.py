@@ -215,6 +215,7 @@ class Hello:
         together: One launcher starts all of the run's islands, so they wait for each other as in a new run.
         lost_checkpoints: If the island's checkpoints are gone, the error to raise rather than supply the run's state.
         restored_standing: The ``OuterState.standing`` of the checkpoint that this job has loaded, or 0.
+        is_rejoining: The island has trained in this process, so only Resumable may end its wait for the run.
         weights_at, tokens_ahead, defaults: See ``Setup``.
     """
 
@@ -238,6 +239,7 @@ class Hello:
     weights_at: tuple[int, ...] = ()
     tokens_ahead: Callable[[], int] = int
     defaults: RunDefaults = field(default_factory=RunDefaults)
+    is_rejoining: bool = False
 
     @property
     def member(self) -> Member:

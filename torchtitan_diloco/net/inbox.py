@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from torchtitan_diloco.net.errors import Busy, RequestError
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.schema import convert
 
@@ -32,6 +33,7 @@ class Status:
         trained: Its parameters are not random.
         source: The island whose state it requests, or -1. ``request`` counts these requests.
         settings: Values that must match between islands.
+        defaults, defaults_source: The fields of its ``RunDefaults``.
     """
 
     island: int
@@ -45,6 +47,8 @@ class Status:
     source: int = -1
     request: int = 0
     settings: dict[str, Any] = field(default_factory=dict)
+    defaults: dict[str, Any] = field(default_factory=dict)
+    defaults_source: Source = Source.RELEASE
 
     @property
     def member(self) -> Member:
@@ -53,6 +57,10 @@ class Status:
     @property
     def gone(self) -> bool:
         return self.phase in ("left", "failed")
+
+    @property
+    def run_defaults(self) -> RunDefaults:
+        return RunDefaults(self.defaults, self.defaults_source)
 
     def takes_part(self, turn: int) -> bool:
         return self.phase in ("ready", "training") and self.first_turn <= turn

@@ -1,5 +1,6 @@
 """The defaults that a run began with, as islands and hubs pass them on."""
 
+import hashlib
 from enum import IntEnum
 from typing import Any
 
@@ -30,6 +31,11 @@ class RunDefaults(msgspec.Struct, frozen=True):
     def as_begun(self) -> "RunDefaults":
         """Return these defaults as those of a run that has begun with them."""
         return RunDefaults(self.values, Source.RUN)
+
+    def abridged(self) -> "RunDefaults":
+        """Return a short form for frequent messages, on which ``yields_to`` gives the same results."""
+        digest = hashlib.sha256(msgspec.json.encode(self.values, order="sorted")).hexdigest()[:16]
+        return RunDefaults({"digest": digest} if self.values else {}, self.source)
 
     def yields_to(self, other: "RunDefaults") -> bool:
         """Return whether an island must read its file again with the ``other`` defaults, before it joins."""

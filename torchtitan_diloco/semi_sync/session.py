@@ -181,6 +181,7 @@ class Session:
             restored_standing=self.restored_standing,
             weights_at=setup.weights_at,
             tokens_ahead=setup.tokens_ahead,
+            is_rejoining=self._is_rejoining,
             defaults=setup.defaults,
         )
 

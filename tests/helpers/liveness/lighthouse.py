@@ -74,10 +74,10 @@ class LighthouseClient:
             raise TimeoutError
         self.network.lighthouse.heartbeats[replica_id] = self.clock.now
 
-    def quorum(self, replica_id, timeout, store_address, data):
+    def quorum(self, replica_id, timeout, address, data):
         self.heartbeat(replica_id, timeout)
         request = SimpleNamespace(
-            replica_id=replica_id, store_address=store_address, data=data, at=self.clock.now, answer=[]
+            replica_id=replica_id, address=address, data=data, at=self.clock.now, answer=[]
         )
         self.network.lighthouse.requests[replica_id] = request
         self.network.lighthouse.tick()
@@ -127,9 +127,6 @@ class Client(nullcontext):
 
     def settings(self):
         return self._connect().settings, []
-
-    def can_amend(self, key):
-        return bool(self._connect())
 
     def step(self):
         return self._connect().step

@@ -22,11 +22,12 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
 from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.exchange.transport import Hello
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.lineage import is_superseded
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import standing, unpack
-from torchtitan_diloco.outer.saved_membership import WAITING
+from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
 
@@ -110,6 +111,7 @@ class Connection:
         hello = hello or Hello(
             me.island, me.incarnation, me.started, me.run_id, num_islands=1, settings={}, step=0
         )
+        self._defaults = hello.defaults.abridged()
         self.primary = PrimaryComponent(hello, me.tokens_total, lambda: self.membership.phase)
         self.membership = Membership(
             self.config.address,
@@ -232,6 +234,11 @@ class Connection:
         if seconds >= self.config.heartbeat_timeout_s:
             self._cut_off = True
 
+    def _told_defaults(self) -> RunDefaults:
+        if self.membership.phase in RUNNING or not self.marker.is_new:
+            self._defaults = self._defaults.as_begun()
+        return self._defaults
+
     def _note(self) -> Note:
         is_offline = self.membership.is_offline
         if is_offline:
@@ -247,6 +254,7 @@ class Connection:
             origin=self.marker.origin,
             is_new=self.marker.is_new,
             reach=self.marker.reach() if self.membership.phase in WAITING else 0,
+            defaults=self._told_defaults(),
         )
 
     def _on_message(self, peer: Peer) -> None:

@@ -55,8 +55,6 @@ IDLE_S = 60.0
 """How long an unused connection to a peer is kept: a new one costs a slot a round trip, but firewalls forget old ones."""
 STREAMS = 4  # connections for a state download
 RUN_HEADER = "x-diloco-run"
-AMENDED = "amended"
-"""Response key for the run's amended settings, which override an island's own configuration."""
 
 
 class ControlServer:
@@ -69,6 +67,7 @@ class ControlServer:
         first_with: Returns the first slot that a member may join, or None if the exchange does not know it yet. May block.
 
     Attributes:
+        defaults: The values of the island's ``RunDefaults``.
         on_probe: Answers a peer's description with this island's. May block.
     """
 
@@ -85,7 +84,8 @@ class ControlServer:
         self._settings = settings
         self._deliver = deliver
         self._first_with = first_with
-        self.on_probe: Callable[[Peer], Peer | None] = lambda peer: None
+        self.defaults: dict[str, Any] = {}
+        self.on_probe: Callable[[Peer], Peer] = lambda peer: peer
         self._lock = threading.Lock()
         self._shelf: dict[str, OuterState] = {}
         # Time of the latest request or send for each pinned snapshot.
@@ -101,6 +101,7 @@ class ControlServer:
                 Route("/message", self._message, methods=["POST"]),
                 Route("/probe", self._probe, methods=["POST"]),
                 Route("/settings", self._get_settings),
+                Route("/defaults", self._get_defaults),
                 Route("/first", self._first),
                 Route("/step", self._step),
                 Route("/state", self._state),
@@ -177,8 +178,10 @@ class ControlServer:
         with self._lock:
             states = list(self._shelf.values())
         changed = sorted(amended(states[-1].amendments)) if states else []
-        amendments = {AMENDED: changed} if changed else {}
-        return self._refused(request) or JSONResponse(self._settings | amendments)
+        return self._refused(request) or JSONResponse({"settings": self._settings, "amended": changed})
+
+    async def _get_defaults(self, request: Request) -> Response:
+        return self._refused(request) or JSONResponse(self.defaults)
 
     async def _first(self, request: Request) -> Response:
         """Return the first slot that the requester can join: null until it is admitted, 503 while the exchange is busy."""
@@ -336,20 +339,21 @@ class PeerClient:
         return response
 
     def settings(self) -> tuple[dict[str, Any], list[str]]:
-        """Return the peer's settings and the run's amended settings."""
-        found = dict(self._get("/settings").json())
-        return found, list(found.pop(AMENDED, []))
+        """Return the peer's settings, and the keys that the run has amended, which override an island's own values."""
+        found = self._get("/settings").json()
+        return dict(found["settings"]), list(found["amended"])
 
-    def probe(self, me: Peer) -> Peer | None:
-        """Exchange descriptions with the peer. Return None if its release is older than 0.6.0."""
+    def defaults(self) -> dict[str, Any]:
+        """Return the values of the peer's ``RunDefaults``."""
+        return dict(self._get("/defaults").json())
+
+    def probe(self, me: Peer) -> Peer:
+        """Exchange descriptions with the peer."""
         response = self._client.post("/probe", content=msgspec.json.encode(me))
-        if response.status_code == httpx.codes.NOT_FOUND:
-            return None
         try:
-            peer: Peer | None = msgspec.json.decode(response.raise_for_status().content, type=Peer | None)
+            return msgspec.json.decode(response.raise_for_status().content, type=Peer)
         except msgspec.DecodeError as error:
             raise ValueError(str(error)) from error
-        return peer
 
     def state(self) -> dict[str, Any]:
         found = dict(self._get("/state").json())

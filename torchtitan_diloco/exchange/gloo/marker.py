@@ -1,6 +1,7 @@
 """Write an island's marks at the Lighthouse, and read those of its run. ``net.run_marks`` explains what they are."""
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from torchtitan_diloco.outer.rollback import unpack
 from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
+from torchtitan_diloco.store.migrations.marks import from_numbers
 
 
 class Marker:
@@ -81,8 +83,11 @@ class Marker:
         has_identity = self.origin is not None and self.origin.began
         if has_identity or any(mark.replaces for mark in marks):
             return marks
-        # An island of an earlier release does not say which run it has finished, so only such a run believes it.
-        earlier = progress_marks.as_run_marks(replicas, self._hello.run_id, generation, time.time())
+        # A mark that is a single number does not name its run, so only a run without an identity believes it.
+        numbers = partial(progress_marks.numbers, replicas)
+        earlier = [
+            Mark(**each) for each in from_numbers(numbers, self._hello.run_id, generation, time.time())
+        ]
         marked = {mark.island for mark in marks}
         return [m for m in earlier if m.island not in marked and not (m.ended and self.origin)] + marks
 

@@ -16,10 +16,14 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.errors import Unanswered, UserError
-from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, end_mark_of, mark_of
+from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, mark_of
+from torchtitan_diloco.exchange.gloo.releases import Introduction, introduction_of, notice
 from torchtitan_diloco.exchange.peer.messages import Epoch
+from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.torchft_support import import_failure
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.origin import EARLIEST, Origin, is_replaced
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
@@ -46,7 +50,8 @@ class Note:
         is_saving: A newer membership than ``saved`` is on its way to the disk, and may lack any island that was absent.
         pace: With ``semi_sync.keep_pace``, its step time and its step.
         origin: That of its state.
-        is_new, reach: See ``start_rule.Candidate``. ``is_new`` is None for a release before 0.8.0.
+        is_new, reach: See ``start_rule.Candidate``.
+        defaults: Its defaults, with a digest in place of the values, which its control server has.
     """
 
     saved: SavedMembership
@@ -60,8 +65,9 @@ class Note:
     is_saving: bool = False
     pace: Pace | None = None
     origin: Origin | None = None
-    is_new: bool | None = None
+    is_new: bool = True
     reach: int = 0
+    defaults: RunDefaults = field(default_factory=RunDefaults)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +82,7 @@ class Peer:
         slot: The next slot of its state.
         tokens_total: The ``OuterState.standing`` of its state.
         succeeds: The dead incarnation that this one replaces.
-        note: None under gossip, and for an island of a release before 0.6.0.
+        note: None under gossip.
     """
 
     island: int
@@ -102,7 +108,7 @@ class Peer:
 
     @property
     def progress(self) -> int:
-        """The generation and the next slot as one number, for progress marks."""
+        """The generation and the next slot as one number."""
         return standing(self.generation, self.slot)
 
 
@@ -145,8 +151,7 @@ def of_replaced_runs(peers: list[Peer], replaces: int = 0) -> list[Peer]:
 
     The run that repeats it is another peer's, or else one that ``replaces`` describes (see ``Origin``).
     """
-    # An island of a release before 0.8.0 does not tell its origin, so it may belong to any run.
-    notes = {p.member: p.note for p in peers if p.note and p.note.is_new is not None}
+    notes = {p.member: p.note for p in peers if p.note}
     origins = {member: note.origin or EARLIEST for member, note in notes.items()}
     replaces = max([replaces, *(origin.replaces for origin in origins.values())])
     trained = [p for p in peers if p.member in notes and not notes[p.member].is_new]
@@ -168,9 +173,13 @@ def epoch_of(peers: list[Peer]) -> Epoch | None:
     return Epoch(hashlib.sha256(key.encode()).hexdigest()[:16], tuple(p.member for p in ready))
 
 
-def _peer_of(participant: Any) -> Peer:
-    note = msgspec.json.decode(participant.store_address or "null", type=Note | None)
-    return Peer(**dict(participant.data), note=note)
+def _request_of(me: Peer) -> dict[str, Any]:
+    """Return the arguments of a quorum request that describe ``me``."""
+    peer = msgspec.Raw(msgspec.json.encode(me))
+    introduction = Introduction(me.island, me.run_id, me.phase, PROTOCOL, __version__, peer)
+    is_training = me.phase in RUNNING and not (me.note and me.note.has_finished)
+    data = notice(msgspec.to_builtins(me), is_training=is_training)
+    return {"address": msgspec.json.encode(introduction).decode(), "data": data}
 
 
 class Membership:
@@ -190,6 +199,7 @@ class Membership:
 
     Attributes:
         peers: The current view: one incarnation of each present island, including this one, in the order of the ids.
+        other_releases: The present islands of this run that have another protocol number. ``peers`` leaves them out.
         quorums: The number of views so far.
         lost_since: Epoch seconds since which heartbeats have failed, or None.
         marks_progress: Whether to record the slot at the Lighthouse; see ``progress_marks``.
@@ -242,9 +252,10 @@ class Membership:
         self._changing = threading.Lock()
         self.changed = threading.Condition()
         self.peers: list[Peer] = []
+        self.other_releases: list[Introduction] = []
         self.quorums = 0
         self.marks_progress = False
-        self._marked = me.progress
+        self._marked = me.slot
         self._next_mark = 0.0
         self._mark_client: Any = None
         self.lost_since: float | None = None
@@ -340,14 +351,9 @@ class Membership:
                 self.changed.wait_for(lambda: self.seen_as(phase) or self._is_alone(), timeout=linger_s)
         self._stop.set()
         self._kick.set()
-        overtaken = any(p.phase == "ready" and p.tokens_total > self._me.tokens_total for p in self.peers)
-        if self.marks_progress and self.lost_since is None and not overtaken:
+        if self.marks_progress and self.lost_since is None:
             with suppress(Exception):  # TorchFT's errors have many types
                 self._mark(self._connect())
-
-    def mark_end(self, budget: int, generation: int) -> None:
-        """Record at the Lighthouse that this island has finished the run's token budget, or its steps."""
-        self.mark(end_mark_of(self._me.run_id, self._me.island, budget, generation))
 
     def mark(self, replica_id: str) -> bool:
         """Leave a mark at the Lighthouse, and return whether it has arrived."""
@@ -362,14 +368,13 @@ class Membership:
         """Only one of the running islands marks, so that they keep a majority of the Lighthouse's replicas."""
         me = self._me
         is_lowest = not any(p.phase == me.phase and p.island < me.island for p in self.peers)
-        has_unmarked_rollback = me.generation > 0 and not self._next_mark
-        is_new = me.progress != self._marked or has_unmarked_rollback
+        is_new = me.slot != self._marked
         return self.marks_progress and is_lowest and is_new and time.monotonic() > self._next_mark
 
     def _mark(self, client: Any) -> None:
         me = self._me
-        client.heartbeat(mark_of(me.run_id, me.island, me.progress), timeout=timedelta(seconds=CONNECT_S))
-        self._marked = me.progress
+        client.heartbeat(mark_of(me.run_id, me.island, me.slot), timeout=timedelta(seconds=CONNECT_S))
+        self._marked = me.slot
         self._next_mark = time.monotonic() + MARK_EVERY_S
 
     def _is_alone(self) -> bool:
@@ -406,14 +411,11 @@ class Membership:
             if not self._awake():
                 self._stop.wait(self._heartbeat_interval_s)
                 continue
-            me = self.describe()
-            data = {name: getattr(me, name) for name in Peer.__dataclass_fields__}
-            # Releases before 0.6.0 fail on a new key in the data, and ignore the store's address.
-            note = msgspec.json.encode(data.pop("note")).decode()
+            request = _request_of(self.describe())
             gaps = self.gaps  # a gap during the request may be later than the view that it returns
             try:
                 client = client or self._connect()
-                quorum = client.quorum(self._replica_id, timedelta(seconds=10), store_address=note, data=data)
+                quorum = client.quorum(self._replica_id, timedelta(seconds=10), **request)
             except (AttributeError, TypeError):  # another interface of TorchFT, which no retry mends
                 raise
             except Exception as error:  # noqa: BLE001 - as above; heartbeats detect outages
@@ -421,14 +423,17 @@ class Membership:
                 client = None
                 self._stop.wait(0.5)
                 continue
-            peers = [_peer_of(p) for p in quorum.participants if p.data]
+            present = [each for each in map(introduction_of, quorum.participants) if each]
+            peers = [
+                msgspec.json.decode(each.peer, type=Peer) for each in present if each.protocol == PROTOCOL
+            ]
             # The id grows by one with each change of the participants.
             has_missed_quorum = int(quorum.quorum_id) > self._quorum[0] + 1
             self.gaps += has_missed_quorum
             self.view_gaps = gaps + has_missed_quorum
             replicas = frozenset(p.replica_id for p in quorum.participants)
             if self._is_believed(int(quorum.quorum_id), replicas, peers):
-                self._see(peers)
+                self._see(peers, [each for each in present if each.protocol != PROTOCOL])
             # Joining islands wait for the members' next quorum request.
             is_awaited = self._me.phase == "ready" and any(p.phase == "joining" for p in self.peers)
             self._kick.wait(self._quorum_interval_s / 4 if is_awaited else self._quorum_interval_s)
@@ -455,7 +460,7 @@ class Membership:
         self._hold_until = None
         return True
 
-    def _see(self, peers: list[Peer]) -> None:
+    def _see(self, peers: list[Peer], other_releases: list[Introduction]) -> None:
         named_alike = [p for p in peers if p.run_id == self._me.run_id]
         # Such an island is about to refuse its job. Meanwhile, its longer history must not win.
         outdated = {p.member for p in of_replaced_runs(named_alike, self.replaces)} - {self._me.member}
@@ -464,7 +469,12 @@ class Membership:
             logger.warning(
                 "island %d of another run (%s) is using this Lighthouse", stranger.island, stranger.run_id
             )
+        unreadable = [p for p in other_releases if p.run_id == self._me.run_id and p.phase not in GONE]
+        reported = {p.island for p in self.other_releases}
+        for visitor in [p for p in unreadable if p.island not in reported]:
+            logger.warning("%s", visitor.mismatch(self._me.island))
         with self.changed:
+            self.other_releases = unreadable
             self.peers = view
             self.quorums += 1
             self.changed.notify_all()

@@ -35,10 +35,9 @@ def must_yield(peers: Sequence[Peer], members: Collection[int]) -> dict[int, int
     cuts = {frozenset(pair) for pair, share in silences.items() if share >= 0.5}
 
     def rank(island: int) -> tuple[int, ...]:
-        can_yield = island in notes  # an island of a release before 0.6.0 cannot
         lost_routes = sum(island in cut for cut in cuts)
         standing = presence(ready[island]).standing
-        return can_yield, island not in members, -standing, lost_routes, island
+        return island not in members, -standing, lost_routes, island
 
     staying: list[int] = []
     leaving = {}
@@ -97,7 +96,9 @@ class PeerLinks:
 
     def follow(self, others: Sequence[Peer]) -> None:
         """Probe the peers of a new view, and no others."""
-        before = self._links
+        # An incarnation that joins again with the run's defaults has a new port.
+        urls = {p.url for p in others}
+        before = {member: link for member, link in self._links.items() if link.peer.url in urls}
         self._links = {p.member: before.get(p.member) or _Link(p) for p in others if p.phase not in GONE}
         for member in sorted(self._links.keys() - before.keys()):
             start_thread(
@@ -117,7 +118,7 @@ class PeerLinks:
     def connects(self, peer: Peer) -> bool:
         """Whether this island and ``peer`` can each open a connection to the other."""
         link = self._links.get(peer.member)
-        is_reached = peer.member in self._probed_by or peer.note is None  # older releases do not probe
+        is_reached = peer.member in self._probed_by
         return link is not None and link.has_answered and not link.silent_s and is_reached
 
     def announce_departure(self) -> None:
@@ -140,8 +141,7 @@ class PeerLinks:
         self._stop.set()
 
     def _exchange(self, client: PeerClient) -> None:
-        if (reply := client.probe(self._describe())) is not None:
-            self._on_message(reply)
+        self._on_message(client.probe(self._describe()))
 
     def _probe(self, link: _Link) -> None:
         peer = link.peer

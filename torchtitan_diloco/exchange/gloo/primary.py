@@ -115,17 +115,15 @@ class PrimaryComponent:
             self._standings |= {p.island: presence(p).standing for p in peers}
 
             saved = known
-            # An island of a release before 0.6.0 admits nobody, so the islands that train with it admit themselves.
-            follows_older = any(p.note is None and p.phase in RUNNING for p in peers)
             is_founded = not known.islands and all(p.phase != "founder" for p in peers)
-            if me.is_running and (is_founded or follows_older):
+            if me.is_running and is_founded:
                 saved = saved.admit(me.island, me.site)
                 caught_up = 0
             saved = saved.after_meeting(me, map(presence, others), caught_up)
 
             absent = saved.members - {p.island for p in peers}
             has_seen_them = absent <= self._standings.keys()
-            if absent and (follows_older or (has_seen_them and may_evict(absent))):
+            if absent and has_seen_them and may_evict(absent):
                 saved = saved.after_losing(me, {i: self._standings.get(i, 0) for i in absent})
             self._save(saved)
 
@@ -191,8 +189,7 @@ class PrimaryComponent:
     def is_primary(self, peers: Sequence[Peer]) -> bool:
         """Whether the running islands of this view hold the newest model, so that they may commit slots."""
         running = [p for p in peers if p.phase in RUNNING]
-        # No model is newer than the final one. A release before 0.6.0 trains whatever this rule says.
-        if has_final_state(running) or any(p.note is None for p in running):
+        if has_final_state(running):  # no model is newer than the final one
             return True
         group = [presence(p) for p in running]
         # This island may have committed more than the view shows.

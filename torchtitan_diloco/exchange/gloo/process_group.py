@@ -72,8 +72,6 @@ class GroupConnections:
             return
         peers = [_listener(entry) for entry in store.multi_get([f"0/{rank}" for rank in range(size)])]
         mine = peers.pop(self._rank)
-        host, port = mine
-        store.set(f"listens/{self._rank}", f"{port} {host}")  # islands of earlier releases wait for this key
         for descriptor in map(int, os.listdir("/dev/fd")):
             with suppress(OSError):  # closed meanwhile, or a listening socket, which has no peer
                 if stat.S_ISSOCK(os.fstat(descriptor).st_mode):

@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
-from torchtitan_diloco.errors import Resumable, RunEnded, UserError
+from torchtitan_diloco.errors import OtherDefaults, Resumable, RunEnded, UserError
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
@@ -27,7 +27,7 @@ from torchtitan_diloco.exchange.gloo.membership import (
     other_start,
 )
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
-from torchtitan_diloco.exchange.gloo.start_rule import Action, Decision
+from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Decision
 from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.transport import (
@@ -40,11 +40,10 @@ from torchtitan_diloco.exchange.transport import (
 )
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.amendments import amended, differences, differing_values
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.compared import describe_differences
-from torchtitan_diloco.outer.identity import HELD_OUT_FROM
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.lineage import loses_to, several_ends
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
@@ -56,6 +55,9 @@ logger = logging.getLogger(__name__)
 View = list[Peer]
 RETRY_S = 0.5
 LOOK_S = 0.05  # short, because peers keep training
+OTHER_DEFAULTS = Decision(
+    Action.WAIT, "the run's defaults from another island (check the firewalls and island.advertise)"
+)
 NO_QUORUM = "the Lighthouse has yet to form a quorum; after an island's stop, that takes lighthouse.heartbeat_timeout_s"
 
 
@@ -71,6 +73,15 @@ def in_phase(peers: View, *phases: str) -> View:
 def founders(peers: View) -> View:
     """The islands that wait for a run to be bootstrapped."""
     return in_phase(peers, *WAITING)
+
+
+def _defaults_of(peer: Peer) -> RunDefaults:
+    return peer.note.defaults if peer.note else RunDefaults()
+
+
+def _yields(peer: Peer, peers: View) -> bool:
+    """Whether ``peer`` is about to leave, and to return with the defaults of another island."""
+    return any(_defaults_of(peer).yields_to(_defaults_of(other)) for other in peers)
 
 
 def _raise_if_final(decision: Decision) -> None:
@@ -140,12 +151,21 @@ class Rendezvous:
         self._deadline = Deadline(patience_s, lambda: max(self.last_received, last_served()))
         self._downloader = StateDownloader()
         self._bootstrapping = False  # the state came from the founder
+        self._is_first_join = False  # true only while that join runs
         self._overdue = False  # bootstrapping with fewer islands than configured
 
     def join(self, state: OuterState) -> Joined:
-        """Get the run's state and become a member. Raises UserError naming the settings in which two islands differ."""
+        """Get the run's state and become a member.
+
+        Raises:
+            OtherDefaults: The defaults of a peer take precedence.
+            OtherRelease: The run goes on with another release, or the island has waited in vain beside one.
+            UserError: Two islands differ in their settings.
+        """
         self._starter.begin(state)
+        self._is_first_join = not self._hello.is_rejoining
         joined = self._enter(state)
+        self._is_first_join = False
         self._starter.carry_amendments(state)
         return joined
 
@@ -153,7 +173,6 @@ class Rendezvous:
         self._deadline.restart()
         self._claim()
         self._deadline.restart()
-        self._membership.marks_progress = self._hello.found != "wait_all"  # for islands of 0.7.0
         self._generation = state.generation
         is_founder = False
         joined: Joined | None = None
@@ -370,25 +389,72 @@ class Rendezvous:
 
         def is_decided(peers: View) -> bool:
             nonlocal decision
-            decision = starter.decide(state, peers)
+            decision = self._decide(state, peers)
             return decision.action is not Action.WAIT
 
         def look() -> None:
             if decision.why:
                 starter.mark_wait(state)
             starter.look(state)
+            if decision is OTHER_DEFAULTS:
+                with suppress(httpx.HTTPError, ValueError):
+                    self._raise_if_other_defaults()
 
         def whom(peers: View) -> list[int]:
             return [] if starter.is_restart(peers) else self._missing(founders(peers))
 
         def keep_waiting(peers: View) -> bool:
-            return self._request_bootstrap(starter.decide(state, peers, is_overdue=True))
+            if self._request_bootstrap(self._decide(state, peers, is_overdue=True)):
+                return True
+            if self._is_first_join and (others := self._membership.other_releases):
+                raise others[0].mismatch(self._hello.island)
+            return False
 
         peers = self._wait(lambda _: decision.why, is_decided, whom, keep_waiting, look)
         if decision.action is Action.END and (fork := starter.lost_fork(state)):
             raise EndedWithoutHistory(decision.why, fork)
         _raise_if_final(decision)
         return decision, peers
+
+    def _decide(self, state: OuterState, peers: View, *, is_overdue: bool = False) -> Decision:
+        """Apply the start rule, unless an island's release or its defaults forbid that for now."""
+        decision = self._starter.decide(state, peers, is_overdue=is_overdue)
+        action = decision.action
+        if decision is UNREAD or action in (Action.REFUSE, Action.END):
+            return decision
+        # The user repeats the run, which then has this island's defaults.
+        is_repeating = action is Action.FOUND and self._primary.file.is_overridden()
+        if self._source_of_defaults(peers) and not is_repeating:
+            return OTHER_DEFAULTS
+        if action is Action.BOOTSTRAP and any(_yields(p, peers) for p in founders(peers)):
+            return Decision(Action.WAIT, "an island to return with the run's defaults")
+        for other in self._membership.other_releases:
+            # That island applies the rule as if this one were absent, so it may be about to restart the run.
+            is_blocked = other.phase in RUNNING or action in (Action.OVERTAKE, Action.WAIT)
+            if is_blocked and not holders(peers):
+                goal = decision.why if action is Action.WAIT else "an upgrade"
+                return Decision(Action.WAIT, f"{goal}; {other.mismatch(self._hello.island)}")
+        return decision
+
+    def _source_of_defaults(self, peers: View) -> Peer | None:
+        """Return the peer whose defaults this island must take, if any."""
+        me = next((p for p in peers if p.member == self._hello.member), None)
+        if me is None or not self._is_first_join or self._membership.phase not in WAITING:
+            return None
+        sources = [p for p in peers if p.phase not in GONE and _yields(me, [p])]
+        return max(sources, key=lambda p: (_defaults_of(p).source, p.tokens_total), default=None)
+
+    def _raise_if_other_defaults(self) -> None:
+        """Raise OtherDefaults if those of a peer take precedence, or the error with which their download fails."""
+        if peer := self._source_of_defaults(self._membership.peers):
+            with PeerClient(peer.url, self._hello.run_id, CONNECT_S) as client:
+                raise OtherDefaults(RunDefaults(client.defaults(), _defaults_of(peer).source))
+
+    def _raise_if_other_release_trains(self) -> None:
+        """Raise OtherRelease if this island would train a second model."""
+        training = [other for other in self._membership.other_releases if other.phase in RUNNING]
+        if training and self._is_first_join and not self._others():
+            raise training[0].mismatch(self._hello.island)
 
     def _restart(self, state: OuterState) -> Joined:
         """Continue from this island's state. The other islands join as they would join any running island."""
@@ -487,17 +553,17 @@ class Rendezvous:
         Islands with different settings exit (see ``_is_initial_member``), and this island waits for their return. Raises
         UserError if no island agrees with it, or a larger group agrees on other settings.
         """
-        others = [p for p in self._membership.peers if p.island != self._hello.island]
+        peers = self._membership.peers
+        if any(_yields(p, peers) for p in founders(peers)):
+            return None
+        others = [p for p in peers if p.island != self._hello.island]
         disagreements: list[UserError] = []
         try:
             for peer in others:
                 try:
                     self._check_settings(peer, state)
                 except UserError as error:
-                    # A new site of a run that has begun returns with the run's held-out samples and rule for buffers.
-                    returns = HELD_OUT_FROM in str(error) or buffers.AVERAGED_BUFFERS in str(error)
-                    if not (state.slot > peer.slot == 0 and returns):
-                        disagreements.append(error)
+                    disagreements.append(error)
             outvoted = bool(disagreements) and self._is_outvoted(self._hello.member, others, state)
         except httpx.HTTPError as error:
             logger.warning("an island was lost while bootstrapping: %s", error)
@@ -549,6 +615,7 @@ class Rendezvous:
             with membership.changed:
                 membership.changed.wait_for(lambda: ready(membership.peers), timeout=RETRY_S)
                 peers = membership.peers
+                self._raise_if_other_release_trains()
             if ready(peers):
                 self._note(None)
                 return peers
@@ -588,6 +655,7 @@ class Rendezvous:
         self._bootstrapping = source.phase == "founder"  # then all begin at its step
         last_received = self.last_received
         try:
+            self._raise_if_other_defaults()
             self._check_settings(source, state)
             return self._copy(state, source, whole=whole, has_offers=has_offers)
         except (httpx.HTTPError, Unreachable, ValueError) as error:
@@ -647,8 +715,6 @@ class Rendezvous:
         theirs, changed = self._settings_of(peer)
         if values := differing_values(self._hello.settings, theirs, {*changed, *amended(state.amendments)}):
             shown = describe_differences(values)
-            if peer.slot or holders([peer]):
-                shown += buffers.remedy(self._hello.settings, theirs)
             raise UserError(f"island {self._hello.island} and island {peer.island} must agree on {shown}")
 
     def _settings_of(self, peer: Peer) -> tuple[dict[str, Any], list[str]]:

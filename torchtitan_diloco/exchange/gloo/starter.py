@@ -77,10 +77,8 @@ class Starter:
         self._why_stopped = self._overtakings.why_stopped() if self._config.overtake else ""
 
     def is_restart(self, peers: list[Peer]) -> bool:
-        """Whether the saved membership decides who starts. A member of a release before 0.6.0 would not follow it."""
-        members = self._primary.known(peers).members
-        has_older_member = any(p.note is None and p.phase in WAITING and p.island in members for p in peers)
-        return bool(members) and not (self._hello.together or has_older_member)
+        """Whether the saved membership decides who starts."""
+        return bool(self._primary.known(peers).members) and not self._hello.together
 
     # ---- the marks -------------------------------------------------------------------------------------------------
 
@@ -117,7 +115,7 @@ class Starter:
         ask_again(self._hello.folder, requests, state.amendments, budgets_at(marks, state.generation))
 
     def lost_fork(self, state: OuterState) -> Fork | None:
-        """Return where ``state`` has left the history with which the run has ended. Marks of 0.8.0 do not show that."""
+        """Return where ``state`` has left the history with which the run has ended. Not every mark shows that."""
         end = standing_end(self._marks_of(state))
         if end is None or not end.sent or end.generation != state.generation:
             return None
@@ -235,7 +233,5 @@ def _view_of(peers: list[Peer]) -> list[tuple[object, str]]:
 
 
 def _candidate(peer: Peer) -> Candidate:
-    note = peer.note
-    # A release before 0.8.0 does not say whether it has trained.
-    is_new = note.is_new if note and note.is_new is not None else not peer.slot
-    return Candidate(peer.island, presence(peer).standing, is_new, note.reach if note else 0)
+    assert peer.note is not None
+    return Candidate(peer.island, presence(peer).standing, peer.note.is_new, peer.note.reach)

@@ -61,7 +61,6 @@ class GlooTransport(Transport):
         self._drain_delay = DrainDelay()
         self._left = False
         self._step_s = 0.0
-        self._generation = 0  # of the published state
         self._saved_standing = 0.0  # the island has saved, or has been asked to save, at least this much
         self._clock: SlotClock | None = None  # only of a run in which sites may overtake
         self._is_held = False  # an outcome waits for the Lighthouse
@@ -76,6 +75,7 @@ class GlooTransport(Transport):
         server = ControlServer(
             self._host, self._port, hello.run_id, hello.settings, slots.deliver, slots.first_with
         )
+        server.defaults = hello.defaults.values
         server.on_probe = self._connection.links.answer
         # Islands that start together find the newest checkpoint among them.
         self._saved_standing = math.inf if hello.together else hello.restored_standing
@@ -126,7 +126,6 @@ class GlooTransport(Transport):
     def publish(self, state: OuterState) -> None:
         self._states.publish(state)
         self._connection.marker.hold(state)
-        self._generation = state.generation
         self._connection.marker.is_ending &= self._is_ending()  # the budget may have been raised
         self._connection.announce(state.slot, state.standing)
         self._slots.skip_to(state.slot)
@@ -238,9 +237,6 @@ class GlooTransport(Transport):
             self._connection.marker.mark_departure(has_finished=reason == "done")
         returns_soon = reason in ("failure", "rollback")
         self._connection.close("lost" if returns_soon else "left")
-        if reason == "done" and self._connection.is_open and (length := self._connection.marker.length):
-            # Islands of 0.7.0 read only this mark.
-            self._connection.membership.mark_end(length, self._generation)
         self._left = True
         self._slots.stop()
         self._states.close()

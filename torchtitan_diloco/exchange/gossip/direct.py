@@ -85,6 +85,10 @@ class DirectMailbox(HttpMailbox):
     def statuses(self) -> dict[int, Status]:
         return self._inbox.statuses()
 
+    def raise_if_other_release(self) -> None:
+        if others := self._members.other_releases:
+            raise others[0].mismatch(self.status.island)
+
     def record_turn(self, turn: int) -> None:
         self._members.update(slot=turn)
         self._members.marks_progress = True

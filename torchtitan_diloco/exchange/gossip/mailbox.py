@@ -58,6 +58,9 @@ class Mailbox(ABC):
         """Return why the other islands cannot see this one, or "". Raises UserError if that is permanent."""
         return ""
 
+    def raise_if_other_release(self) -> None:  # noqa: B027 - a hub refuses other releases by itself
+        """Raise OtherRelease if an island of another release is present, because it may be training."""
+
     def is_hub_down(self) -> bool:
         """Return whether the messages go through a hub that does not respond."""
         return False

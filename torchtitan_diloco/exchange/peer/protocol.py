@@ -270,8 +270,7 @@ class SlotProtocol:
         attempt = (message.slot, message.epoch)
         offer = self._open(attempt)
         if offer is not None and offer.confirming:
-            # An asker of a release before 0.7.0 may abort on this answer,
-            # so from now on late confirmations must not commit the attempt here.
+            # The asker has lost a member, so both islands settle the attempt by their answers from now on.
             effects = self._resolve(offer) if offer.phase is Phase.CONFIRM else []
             return [Send(sender, self._answer(*attempt)), *effects]
         effects = []

@@ -43,8 +43,15 @@ class Gateway:
         setup = self._setup
         assert setup.make_mailbox is not None
         settings = setup.settings | {FINGERPRINT: state.layout()}
+        defaults = setup.defaults.as_begun() if state.round else setup.defaults
         status = Status(
-            setup.island, setup.incarnation, turn=turn_of(state.round), trained=trained, settings=settings
+            setup.island,
+            setup.incarnation,
+            turn=turn_of(state.round),
+            trained=trained,
+            settings=settings,
+            defaults=defaults.values,
+            defaults_source=defaults.source,
         )
         self.mailbox = setup.make_mailbox(status, setup.run_id, setup.group.awake)
         self.mixer = Mixer(setup.config, state, self.mailbox)

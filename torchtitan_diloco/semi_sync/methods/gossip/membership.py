@@ -4,7 +4,7 @@ import logging
 import math
 from collections.abc import Callable
 
-from torchtitan_diloco.errors import HubUnavailable, Resumable, UserError
+from torchtitan_diloco.errors import HubUnavailable, OtherDefaults, Resumable, UserError
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.exchange.gossip.state_transfer import fetch_state
 from torchtitan_diloco.exchange.transport import Heal
@@ -12,6 +12,7 @@ from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.amendments import differing_values
 from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
 from torchtitan_diloco.outer.compared import describe_differences
+from torchtitan_diloco.outer.defaults import Source
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState
@@ -60,6 +61,7 @@ class GossipMembership:
         if self._config.found != "wait_all":
             mailbox.record_turn(turn_of(state.round))
         source = self._await_source(saved_round)
+        mailbox.update(defaults_source=Source.RUN)
         lead = round_of(source) - state.round
         is_running = source.phase in ("training", "done")
         is_far_ahead = lead < -1
@@ -136,13 +138,15 @@ class GossipMembership:
         config = self._config
 
         def can_start(overdue: bool = False) -> bool:
-            enough = may_bootstrap(config.found, config.num_islands, len(mailbox.peers()) + 1, overdue)
+            self._raise_if_other_defaults()
+            enough = may_bootstrap(config.found, config.num_islands, len(self._candidates()), overdue)
             return not mailbox.outage() and (enough or bool(self._members()))
 
         deadline = time.monotonic() + self._patience_s
         try:
             while not self._wait(can_start, min(CHECK_S, deadline - time.monotonic())):
-                count = f"{len(mailbox.peers()) + 1} of {config.num_islands} islands are present"
+                mailbox.raise_if_other_release()
+                count = f"{len(self._candidates())} of {config.num_islands} islands are present"
                 if can_start(overdue=True):
                     self.obstacle = self._absent_leader(saved_round)
                 else:
@@ -154,12 +158,28 @@ class GossipMembership:
                     raise stop(f"the run did not start within lighthouse.patience_s: {self.obstacle}")
         finally:
             self.obstacle = ""
-        candidates = self._members() or [mailbox.status, *mailbox.peers().values()]
+        if not self._members():
+            mailbox.raise_if_other_release()
+        candidates = self._members() or self._candidates()
+        self._raise_if_other_defaults()
         for peer in candidates:
             if values := differing_values(mailbox.status.settings, peer.settings, ()):
                 shown = describe_differences(values)
                 raise UserError(f"this island and island {peer.island} must agree on {shown}")
         return max(candidates, key=_precedence)
+
+    def _candidates(self) -> list[Status]:
+        """Return the present islands, except those that are about to leave and return with other defaults."""
+        me = self._mailbox.status
+        peers = self._mailbox.peers().values()
+        return [me, *(peer for peer in peers if not peer.run_defaults.yields_to(me.run_defaults))]
+
+    def _raise_if_other_defaults(self) -> None:
+        mine = self._mailbox.status.run_defaults
+        theirs = (peer.run_defaults for peer in self._mailbox.peers().values())
+        best = max(filter(mine.yields_to, theirs), key=lambda defaults: defaults.source, default=None)
+        if best is not None:
+            raise OtherDefaults(best)
 
     def _absent_leader(self, saved_round: int) -> str:
         """Return why the present islands must not start without the others, or ""."""

@@ -216,7 +216,7 @@ class Mixer:
         self._weights = self._weigh(arrived)
         # A Mix2 of some blocks passes on only that share of a partner's tokens.
         share = sum(map(len, values.values())) / sum(block.numel for block in self.state.blocks.values())
-        for header in arrived.values():  # islands of 0.1.0 send neither field
+        for header in arrived.values():
             self._anchor_contents.append(header.get("contents", {}))
             if "stretch" in header:
                 self._delta_contents[header["stretch"]] = int(share * header["counts"][1])

@@ -7,8 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+import msgspec
+
 from torchtitan_diloco.outer.amendments import TOKENS, differing_values
 from torchtitan_diloco.outer.compared import describe_differences
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.lineage import begins_with_others
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
 
@@ -34,6 +37,7 @@ class Record:
     holds: Mapping[str, str]
     moments: bool
     account: ProgressState
+    defaults: RunDefaults = field(default_factory=RunDefaults)
 
     def rank(self) -> tuple[bool, int, int, int, float, str]:
         """Sort key: members before newcomers, then most progress, then lowest id, then earliest incarnation."""
@@ -41,12 +45,15 @@ class Record:
         return self.member, *progress, -self.island, -self.started, self.incarnation
 
     def to_json(self) -> dict[str, Any]:
-        return {**{f.name: getattr(self, f.name) for f in fields(self)}, "account": self.account.to_json()}
+        values = {f.name: getattr(self, f.name) for f in fields(self)}
+        return values | {"account": self.account.to_json(), "defaults": msgspec.to_builtins(self.defaults)}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "Record":
         """Parse the result of ``to_json``. Raises ValueError, KeyError or TypeError if malformed."""
-        return cls(**{**data, "account": ProgressState.from_json(data["account"])})
+        account = ProgressState.from_json(data["account"])
+        defaults = msgspec.convert(data["defaults"], RunDefaults)
+        return cls(**{**data, "account": account, "defaults": defaults})
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +91,12 @@ def elect(records: Sequence[Record], num_islands: int) -> Election:
     is_running = any(r.member for r in records)
     can_bootstrap = len(records) - len(refused) >= num_islands
     return Election(records, source, behind, refused, complete=is_running or can_bootstrap)
+
+
+def defaults_for(record: Record, records: Sequence[Record]) -> RunDefaults | None:
+    """Return the defaults with which the island of ``record`` must join again, if any."""
+    offered = (other.defaults for other in records if other.run_id == record.run_id)
+    return max(filter(record.defaults.yields_to, offered), key=lambda each: each.source, default=None)
 
 
 def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str | None:

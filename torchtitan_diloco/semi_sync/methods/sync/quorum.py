@@ -12,13 +12,14 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import OtherDefaults, OtherRelease, Resumable, UserError
 from torchtitan_diloco.exchange.collectives import Lockstep, first_line
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.methods.sync.election import Election, Record, elect
+from torchtitan_diloco.semi_sync.methods.sync.election import Election, Record, defaults_for, elect
+from torchtitan_diloco.semi_sync.methods.sync.greeting import greeting, mismatch_in
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
 from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
 
@@ -146,7 +147,15 @@ class Quorum:
         verdict = self._group.broadcast(self._gather_records() if self._group.is_gateway else None)
         if isinstance(verdict, str):
             return self._abort_group(verdict)
+        if isinstance(verdict, OtherRelease):
+            if not self._known:
+                raise verdict
+            return f"an island of another release to leave ({verdict})"
         me = [record.incarnation for record in verdict.records].index(self._setup.incarnation)
+        if defaults := defaults_for(verdict.records[me], verdict.records):
+            raise OtherDefaults(defaults)
+        if any(defaults_for(record, verdict.records) for record in verdict.records):
+            return "an island to return with the run's defaults"
         self.members = {r.island: r.holds for i, r in enumerate(verdict.records) if i not in verdict.refused}
         if me in verdict.refused:
             raise UserError(verdict.refused[me])
@@ -179,17 +188,22 @@ class Quorum:
         problems = self._group.all_gather(problem)
         return next(filter(None, problems), "")
 
-    def _gather_records(self) -> Election | str:
-        """Gather the records on the gateway. Return the election, or the reason why gathering failed."""
+    def _gather_records(self) -> Election | OtherRelease | str:
+        """Gather the records on the gateway. Return the election, or the reason why there is none."""
         try:
             self.link.connect()  # other ranks connect once each is known to have a peer
-            records = self.link.gather(json.dumps(self._record().to_json()).encode())
+            record = self._record()
+            greetings = self.link.gather(greeting(record, is_training=bool(self._known)))
+            if mismatch := mismatch_in(greetings, record.island):
+                return mismatch
+            records = self.link.gather(json.dumps(record.to_json()).encode())
             return elect([Record.from_json(json.loads(r)) for r in records], self._setup.config.num_islands)
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
             return first_line(error)
 
     def _record(self) -> Record:
         setup = self._setup
+        has_begun = self._member or self._account.step > 0
         return Record(
             island=setup.island,
             incarnation=setup.incarnation,
@@ -200,6 +214,7 @@ class Quorum:
             holds=setup.feed.holds() if setup.feed else {},
             moments=self._replica.has_moments,
             account=self._account,
+            defaults=setup.defaults.as_begun() if has_begun else setup.defaults,
         )
 
     def _abort_group(self, reason: str) -> str:
