@@ -1,4 +1,4 @@
-"""`torchtitan-diloco syncer` in a process that reports its threads' CPU time and its memory."""
+"""`torchtitan-diloco hub serve` in a process that reports its threads' CPU time and its memory."""
 
 import json
 import os
@@ -23,7 +23,7 @@ def report():
         print(json.dumps({"all": time.process_time(), "threads": threads}), flush=True)
 
 threading.Thread(target=report, daemon=True).start()
-main(["syncer", *sys.argv[1:]])
+main(["hub", "serve", *sys.argv[1:]])
 """
 START_S = 120
 

@@ -33,7 +33,7 @@ PYTHON = sys.executable
 PRELOADED = (
     *("torch.distributed.run", "torch.utils.tensorboard", "torchtitan_diloco.configure"),
     *("torchtitan_diloco.titan.translate", "torchtitan_diloco.exchange.gloo.transport"),
-    *("torchtitan_diloco.cli.run", "torchtitan_diloco.cli.syncer", "torchtitan_diloco.hub.server"),
+    *("torchtitan_diloco.cli.run", "torchtitan_diloco.cli.hub", "torchtitan_diloco.hub.server"),
 )
 """Imported besides the trainer."""
 

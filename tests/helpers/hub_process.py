@@ -22,7 +22,7 @@ SHUTDOWN_S = 30.0
 class HubProcess:
     """A hub subprocess.
 
-    ``settings`` holds [syncer] keys and ``more`` extra arguments. ``prefix`` precedes the command, for example to enter a
+    ``settings`` holds [hub] keys and ``more`` extra arguments. ``prefix`` precedes the command, for example to enter a
     namespace.
     """
 
@@ -34,9 +34,7 @@ class HubProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self.log = folder / "hub.log"
         lines = "".join(f"{name} = {value!r}\n" for name, value in settings.items())
-        (folder / "run.toml").write_text(
-            f'[job]\nname = "{RUN}"\ndump_folder = "{folder}"\n[syncer]\n{lines}'
-        )
+        (folder / "run.toml").write_text(f'[job]\nname = "{RUN}"\ndump_folder = "{folder}"\n[hub]\n{lines}')
 
     @property
     def url(self) -> str:
@@ -52,7 +50,8 @@ class HubProcess:
                 sys.executable,
                 "-m",
                 "torchtitan_diloco",
-                "syncer",
+                "hub",
+                "serve",
                 str(self._folder / "run.toml"),
                 *self._more,
             ),

@@ -37,7 +37,7 @@ def test_one_history_and_a_clean_audit_after_every_kind_of_fault(tmp_path: Path,
         await_merges(run, 1, [0, 1])
         run.trainers(1)[0].kill()
         await_merges(run, 0, [0])
-        (hub,) = (process for process in run.processes() if "syncer" in process.cmdline())
+        (hub,) = (process for process in run.processes() if "serve" in process.cmdline())
         hub.kill()
         await_merges(run, 0, [0, 1])
         run.signal(signal.SIGINT)

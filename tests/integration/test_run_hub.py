@@ -43,7 +43,7 @@ def hubbed(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[H
         workers[0].kill()
         run.until(lambda: "hub started again" in run.output)
         _more(run, 3)
-        (hub,) = _of(run, "syncer")
+        (hub,) = _of(run, "serve")
         hub.kill()
         _more(run, 3)
         for victim in run.trainers(1):

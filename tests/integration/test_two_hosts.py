@@ -77,7 +77,8 @@ def test_the_island_resumes_after_losing_a_host(tmp_path: Path) -> None:
 
         listen = [f"--hub.bind=127.0.0.1:{HUB_PORT}", "--port-file=port"]
         hub = start(
-            "login", [sys.executable, "-m", "torchtitan_diloco", "syncer", str(CONFIG), *SETTINGS, *listen]
+            "login",
+            [sys.executable, "-m", "torchtitan_diloco", "hub", "serve", str(CONFIG), *SETTINGS, *listen],
         )
         with ThreadPoolExecutor(1, initializer=wan.enter, initargs=(2,)) as login:
             proxy = login.submit(

@@ -86,7 +86,7 @@ class Campaign:
     def start_server(self) -> None:
         port_file, log = self.home / "port", self.home / "server.log"
         port_file.unlink(missing_ok=True)
-        command = ["syncer"] if self.has_hub else ["lighthouse", "--bind", f"127.0.0.1:{self._port}"]
+        command = ["hub", "serve"] if self.has_hub else ["lighthouse", "--bind", f"127.0.0.1:{self._port}"]
         with log.open("ab") as output:
             self._server = subprocess.Popen(
                 [

@@ -78,10 +78,7 @@ GROUPS = {
 }
 """The commands by purpose, each with its help line."""
 
-EARLIER_NAMES = {"syncer": "the earlier name of `hub serve`"}
-"""Commands that remain for existing scripts, each with its help line."""
-
-COMMANDS = {name: line for commands in (*GROUPS.values(), EARLIER_NAMES) for name, line in commands.items()}
+COMMANDS = {name: line for commands in GROUPS.values() for name, line in commands.items()}
 """Help line of each command. Only the chosen command's module is imported."""
 
 DRAINING = frozenset({"run", "chaos", "sweep"})
@@ -108,7 +105,6 @@ def usage() -> str:
             *first_runs,
             *(wrap(group, 80) for group in groups),
             f"Run {PROGRAM} COMMAND --help for a command's options.",
-            *(f"`{name}`, {line}, still works." for name, line in EARLIER_NAMES.items()),
         )
     )
 

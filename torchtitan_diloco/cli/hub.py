@@ -2,7 +2,6 @@
 
 import shlex
 import sys
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
@@ -12,16 +11,14 @@ import tyro
 from torchtitan_diloco.cli import hub_init
 from torchtitan_diloco.cli.arguments import ISLAND_ID, POSITIONAL, Also, Parser, shown
 from torchtitan_diloco.cli.hub_init import MAX_ISLANDS, show_certificate
+from torchtitan_diloco.cli.hub_serve import Serve
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
-from torchtitan_diloco.cli.syncer import SyncerOptions, start
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.ranges import FOLDER_NAME
-from torchtitan_diloco.errors import Replaced, UserError
-from torchtitan_diloco.hub.restarts import EXIT_REPLACED, push_failure, supervise
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS
 from torchtitan_diloco.hub.setup.folder import CONFIG, HubFolder
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
-from torchtitan_diloco.observe.logs import log_to_stderr
 
 PORT, MILESTONE_INTERVAL = 29520, 1000
 Folder = Annotated[Path, tyro.conf.Positional, shown("RUN")]
@@ -91,53 +88,6 @@ class Init:
         print(
             f"Start the hub with: cd {shlex.quote(str(self.folder))} && torchtitan-diloco hub serve {CONFIG}"
         )
-
-
-@dataclass(kw_only=True, slots=True)
-class Serve(SyncerOptions):
-    """Serve the islands of a run until SIGTERM or SIGINT. The hub needs no GPU or model, only the run's TOML file.
-
-    Any setting of FILE can be overridden with --section.key value. Logs go to stderr. A hub that is restarted in the
-    same folder resumes from its saved state, and the islands reconnect automatically.
-    """
-
-    restart: bool = False
-    """Start the hub again whenever it ends or freezes, unless its first start fails or another hub takes over its folder."""
-    unattended: bool = False
-    """Use this for a start at boot. An unusable receiver of alerts is then only a warning, and --restart also repeats a
-    first start that fails.
-    """
-
-    def run(self, overrides: Sequence[str]) -> int:
-        if self.restart:
-            return self._supervise(overrides)
-        try:
-            start(self, overrides, self.unattended)
-        except Replaced as error:
-            print(f"stopped: {error}", file=sys.stderr)
-            return EXIT_REPLACED
-        return 0
-
-    def _supervise(self, overrides: Sequence[str]) -> int:
-        config = load_config(self.file, overrides).config
-        host, _, port = config.hub.bind.rpartition(":")
-        serve = [sys.executable, "-m", "torchtitan_diloco", "hub", "serve", str(self.file.absolute())]
-        serve += [*overrides, *["--worker"] * self.worker]
-
-        def command(last_port: int) -> list[str]:
-            """After a crash, the hub keeps a port that was chosen for it, and does not wait for queued islands."""
-            if not last_port:
-                return (
-                    serve + ["--resume-together"] * self.resume_together + ["--unattended"] * self.unattended
-                )
-            return [*serve, "--unattended", *([] if int(port) else ["--hub.bind", f"{host}:{last_port}"])]
-
-        def on_failure(why: str) -> None:
-            if config.alerts.has_receiver and not self.worker:
-                push_failure(config, why)
-
-        log_to_stderr()
-        return supervise(command, self.port_file, on_failure, self.unattended, config.hub.freeze_timeout_s)
 
 
 @dataclass(kw_only=True, slots=True)

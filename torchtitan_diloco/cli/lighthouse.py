@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import tyro
 
 from torchtitan_diloco.cli.arguments import Also, Parser, arguments_of, shown
-from torchtitan_diloco.cli.syncer import require_receivers
+from torchtitan_diloco.cli.hub_serve import require_receivers
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, dataclass, field
 from typing import Any, Literal, get_args, get_origin
 
-from torchtitan_diloco.cli import EARLIER_NAMES, GROUPS, PROGRAM, module_of
+from torchtitan_diloco.cli import GROUPS, PROGRAM, module_of
 from torchtitan_diloco.cli.arguments import POSITIONAL, Argument, Parser, arguments_of
 from torchtitan_diloco.config.reference import field_docs, markdown_table
 from torchtitan_diloco.standalone import build_env, forward, mirror
@@ -179,10 +179,9 @@ def _link(name: str) -> str:
 
 def page() -> str:
     """The whole page, in Markdown."""
-    groups = GROUPS | {"Earlier names": EARLIER_NAMES}
-    overview = ((title, ", ".join(map(_link, commands))) for title, commands in groups.items())
+    overview = ((title, ", ".join(map(_link, commands))) for title, commands in GROUPS.items())
     parts, all_entries = [_INTRODUCTION, markdown_table("Purpose", "Commands", rows=overview)], []
-    for title, commands in groups.items():
+    for title, commands in GROUPS.items():
         found = [entry for command in commands for entry in entries(command)]
         parts += [f"## {title}", *(part for entry in found for part in _section(entry))]
         all_entries += found

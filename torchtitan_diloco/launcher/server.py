@@ -64,7 +64,7 @@ def hub(folder: Path) -> Kind:
     without_mirrors = ["--hub.mirrors", "[]"]  # they would delete the real hub's replies at the sites
     return Kind(
         "hub",
-        ["syncer", str(folder / CONFIG), *open_to_all, *without_alerts, *without_mirrors],
+        ["hub", "serve", str(folder / CONFIG), *open_to_all, *without_alerts, *without_mirrors],
         "--hub.bind",
         "transport.urls",
         True,
@@ -101,6 +101,7 @@ class LocalServer:
                 self._child = self._start()
                 return f"{name} started again"
         elif not self.mistake and (code := self._child.poll()) is not None:
+            # A hub that another has replaced also returns, because the islands know only its port.
             self._mistakes = self._mistakes + 1 if code == EXIT_USAGE else 0
             if self._mistakes == MOST_MISTAKES:
                 self.mistake = (

@@ -46,8 +46,8 @@ def test_a_new_hub_keeps_milestones():
 
 @contextmanager
 def serving(kind="hub"):
-    syncer = load_config("hub/hub.toml").config.hub
-    files = {name: str(Path("hub", getattr(syncer, name)).resolve()) for name in ("tokens", "cert", "key")}
+    hub = load_config("hub/hub.toml").config.hub
+    files = {name: str(Path("hub", getattr(hub, name)).resolve()) for name in ("tokens", "cert", "key")}
     if kind == "hub":
         server = HubServer(
             "127.0.0.1", 0, "run", Timeouts(), access=Access(read_tokens(files["tokens"])), **files
@@ -154,7 +154,7 @@ def test_files_that_the_commands_did_not_write_are_respected(capsys):
     transport = tomllib.loads(Path("hub/sites/island-2/settings.toml").read_text())["transport"]
     assert transport["urls"] == ["https://hub.example.org:29520"] and "ca_file" not in transport
     config = Path("hub/hub.toml")
-    for old, new in (("tokens.toml", "elsewhere.toml"), ("[syncer]", "[hub]")):
+    for old, new in (("tokens.toml", "elsewhere.toml"), ("[hub]", "[syncer]")):
         config.write_text(config.read_text().replace(old, new))
         assert hub("revoke hub 1") == 2 and "hub.tokens" in capsys.readouterr().err
 

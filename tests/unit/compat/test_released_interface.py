@@ -30,7 +30,7 @@ from torchtitan_diloco.train import import_trainer
 
 RELEASE = "b2b770fb"
 API = recorded(RELEASE, "api")
-REMOVED_COMMANDS: set[str] = set()
+REMOVED_COMMANDS = {"syncer"}
 """The changelog gives the upgrade step for each."""
 UNDOCUMENTED = {"was_queued", "early_download", "guarded", "anew", "new_member", "pieces_of"}
 """Members and arguments of supported classes that the docs never showed, and that may go or move."""

@@ -74,9 +74,7 @@ def test_no_such_command_is_wrong_usage(argv: list[str], capsys: pytest.CaptureF
 def test_help_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.dispatch(["--help"]) == 0
     said = capsys.readouterr().out
-    assert all(f"  {name} " in said for name in cli.COMMANDS.keys() - cli.EARLIER_NAMES.keys())
-    assert said.endswith("\n`syncer`, the earlier name of `hub serve`, still works.\n")
-    assert said.count("syncer") == 1
+    assert all(f"  {name} " in said for name in cli.COMMANDS)
 
 
 def test_validate_prints_every_value_with_its_origin(capsys: pytest.CaptureFixture[str]) -> None:
@@ -91,18 +89,7 @@ def test_validate_prints_every_value_with_its_origin(capsys: pytest.CaptureFixtu
     assert shown["debug.dump_sends"] == ["false", "default"]
     assert shown["data.sources[0].prepare_from"][0] == '"bundled:kjv"'
     assert shown["lr_scheduler.decay_ratio"] == ["(absent)", "default"]
-    assert "hub.dir" in shown  # scripts of earlier releases read this name
-
-
-def test_validate_shows_a_terminal_the_keys_of_the_hub_under_their_section(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    file = tmp_path / "run.toml"
-    file.write_text('model.name = "llama3"\nhub.dir = "state"\n')
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    assert cli.dispatch(["validate", str(file), "--all"]) == 0
-    printed = capsys.readouterr().out
-    assert "  hub.dir " in printed and "syncer." not in printed
+    assert "hub.dir" in shown
 
 
 def test_validate_reports_the_problems_of_all_files_and_prints_nothing_else(

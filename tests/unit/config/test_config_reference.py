@@ -30,7 +30,7 @@ def test_every_key_has_its_sentence(table: type) -> None:
 
 def test_the_page_names_every_key_of_today_and_of_yesterday() -> None:
     text = page()
-    for key in (key.replace("syncer.", "hub.") for key in keys()):
+    for key in keys():
         section, _, leaf = key.rpartition(".")
         assert f"`{leaf}`" in text or f"[[{key}]]" in text
         assert not section or f"`[{section}]`" in text or key == "data.sources"

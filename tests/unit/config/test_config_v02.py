@@ -65,7 +65,7 @@ def test_there_are_files_of_every_kind() -> None:
         "loss",
         "milestones",
         "transport",
-        "syncer",
+        "hub",
         "slurm",
         "walltime",
     }

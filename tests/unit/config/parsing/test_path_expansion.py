@@ -104,7 +104,7 @@ def test_an_undefined_name_is_an_error(path: str, reason: str, capsys: pytest.Ca
     for command in (
         ["validate"],
         ["amend"],
-        ["syncer"],
+        ["hub", "serve"],
         ["preflight"],
         ["slurm", "submit", "--dry-run", "--site", "leonardo"],
     ):

@@ -35,7 +35,7 @@ def state_of(folder: Path) -> object:
 
 
 @pytest.mark.parametrize("plan", [Plan.NEW, Plan.ASIDE, Plan.REPLACE])
-def test_fresh_run_ignores_state_in_syncer_dir(tmp_path: Path, plan: Plan) -> None:
+def test_fresh_run_ignores_state_in_hub_dir(tmp_path: Path, plan: Plan) -> None:
     leave_state(tmp_path / "hub", "an earlier run")
     config = RunConfig()
     config.semi_sync.method, config.transport.kind = "diloco", "hub"

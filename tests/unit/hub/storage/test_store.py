@@ -186,7 +186,7 @@ def test_islands_that_know_a_hub_take_one_with_a_new_folder(tmp_path: Path) -> N
 
 
 def test_a_hub_that_ends_in_good_order_saves_all_that_it_holds(tmp_path: Path) -> None:
-    """Whatever ``syncer.save_every``; else the islands would have to bring it back."""
+    """Whatever ``hub.save_every``; else the islands would have to bring it back."""
     hub = a_hub(store=FileStore(tmp_path, every=100))
     hub.finish()  # nobody has come yet
     talkers = a_run(hub)

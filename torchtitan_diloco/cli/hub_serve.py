@@ -1,8 +1,9 @@
-"""`torchtitan-diloco hub serve`, or `syncer`: run the hub on any machine that the islands can connect to."""
+"""`torchtitan-diloco hub serve`: run the hub on any machine that the islands can connect to."""
 
 import logging
 import os
 import signal
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +13,7 @@ from torchtitan_diloco.checkpoint.command_progress import forget_command
 from torchtitan_diloco.checkpoint.milestone_command import SETTING, following
 from torchtitan_diloco.checkpoint.milestones import FOLDER
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
-from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
+from torchtitan_diloco.cli.arguments import RunFile, shown
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
@@ -20,6 +21,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.heartbeat import Heartbeat
 from torchtitan_diloco.hub.log_repeats import without_repeats
+from torchtitan_diloco.hub.restarts import EXIT_REPLACED, push_failure, supervise
 from torchtitan_diloco.hub.storage.ownership import claim
 from torchtitan_diloco.launcher.command import RUN_ID
 from torchtitan_diloco.listening import is_loopback
@@ -31,10 +33,11 @@ from torchtitan_diloco.user_command import require_program
 
 
 @dataclass(kw_only=True, slots=True)
-class SyncerOptions:
-    """Start the hub. This is the earlier name of `hub serve`, which has more options.
+class Serve:
+    """Serve the islands of a run until SIGTERM or SIGINT. The hub needs no GPU or model, only the run's TOML file.
 
-    Any setting of FILE can be overridden with --section.key value.
+    Any setting of FILE can be overridden with --section.key value. Logs go to stderr. A hub that is restarted in the
+    same folder resumes from its saved state, and the islands reconnect automatically.
     """
 
     file: RunFile
@@ -47,26 +50,54 @@ class SyncerOptions:
     """Resume a saved run only when its islands have joined, as semi_sync.found prescribes for a new run. Use it when all
     islands start at the same time. Without it, each island resumes as soon as it joins.
     """
+    restart: bool = False
+    """Start the hub again whenever it ends or freezes, unless its first start fails or another hub takes over its folder."""
+    unattended: bool = False
+    """Use this for a start at boot. An unusable receiver of alerts is then only a warning, and --restart also repeats a
+    first start that fails.
+    """
+
+    def run(self, overrides: Sequence[str]) -> int:
+        """Return the exit code. Raises UserError for wrong usage, and Resumable if the hub loses a worker."""
+        if self.restart:
+            return self._supervise(overrides)
+        try:
+            start(self, overrides)
+        except Replaced as error:
+            print(f"stopped: {error}", file=sys.stderr)
+            return EXIT_REPLACED
+        return 0
+
+    def _supervise(self, overrides: Sequence[str]) -> int:
+        config = load_config(self.file, overrides).config
+        host, _, port = config.hub.bind.rpartition(":")
+        serve = [sys.executable, "-m", "torchtitan_diloco", "hub", "serve", str(self.file.absolute())]
+        serve += [*overrides, *["--worker"] * self.worker]
+
+        def command(last_port: int) -> list[str]:
+            """After a crash, the hub keeps a port that was chosen for it, and does not wait for queued islands."""
+            if not last_port:
+                return (
+                    serve + ["--resume-together"] * self.resume_together + ["--unattended"] * self.unattended
+                )
+            return [*serve, "--unattended", *([] if int(port) else ["--hub.bind", f"{host}:{last_port}"])]
+
+        def on_failure(why: str) -> None:
+            if config.alerts.has_receiver and not self.worker:
+                push_failure(config, why)
+
+        log_to_stderr()
+        return supervise(command, self.port_file, on_failure, self.unattended, config.hub.freeze_timeout_s)
 
 
-PARSER = Parser[SyncerOptions]("syncer", SyncerOptions, with_settings=SyncerOptions)
-
-
-def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code. Raises UserError for wrong usage, Resumable when another hub took over."""
-    options, overrides = PARSER.parse(argv)
-    start(options, overrides)
-    return 0
-
-
-def start(options: SyncerOptions, overrides: Sequence[str], unattended: bool = False) -> None:
-    """Serve until a stop signal. Raises as `main` does."""
+def start(options: Serve, overrides: Sequence[str]) -> None:
+    """Serve until a stop signal. Raises UserError, or Replaced when another hub takes over the folder."""
     heartbeat = Heartbeat()
     config = load_config(options.file, overrides).config
     require_expanded(config, hub_paths(config))
     log_to_stderr()
     if not options.worker:
-        require_receivers(config, unattended)
+        require_receivers(config, options.unattended)
         serve(config, options.port_file, options.resume_together, heartbeat)
     elif options.resume_together:
         raise UserError("--resume-together does not apply to --worker; pass it to the hub instead")
@@ -94,17 +125,15 @@ def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartb
         from torchtitan_diloco.hub.workers.process import WorkerEndpoint, WorkerServer
         from torchtitan_diloco.net.auth_tokens import read_secret
 
-    syncer = config.hub
-    if not syncer.worker_secret:
+    hub = config.hub
+    if not hub.worker_secret:
         raise UserError("hub.worker_secret is empty: set it to the file with the secret shared with the hub")
-    host, _, port = syncer.bind.rpartition(":")
+    host, _, port = hub.bind.rpartition(":")
     folder = str(hub_folder(config) / "parts")
     run_id = os.environ.get(RUN_ID, config.job.name)
-    place = WorkerEndpoint(
-        host.strip("[]"), int(port), run_id, folder, syncer.tokens, syncer.cert, syncer.key
-    )
-    server = WorkerServer(place, read_secret(syncer.worker_secret))
-    warn_of_readers(host, syncer.cert, server.url)
+    place = WorkerEndpoint(host.strip("[]"), int(port), run_id, folder, hub.tokens, hub.cert, hub.key)
+    server = WorkerServer(place, read_secret(hub.worker_secret))
+    warn_of_readers(host, hub.cert, server.url)
     logging.info("a worker of the hub of run %s listens on %s", config.job.name, server.url)
     if port_file is not None:
         write_port(port_file, server.port)
