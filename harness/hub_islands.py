@@ -15,6 +15,7 @@ from torchtitan_diloco.config.schema.diloco import (
 )
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.kernels.flat_view import Flat
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
@@ -77,6 +78,7 @@ class HubIsland:
     patience_s: float = 60.0
     found: str = "wait_all"
     steps: int = 4000
+    defaults: RunDefaults = field(default_factory=RunDefaults)
     state: OuterState = field(init=False)
     statuses: list[tuple[int, str]] = field(default_factory=list)
     outcomes: list[Outcome] = field(default_factory=list)
@@ -103,6 +105,7 @@ class HubIsland:
             | {"transport.kind": self.transport_kind, "semi_sync.found": self.found},
             0,
             found=self.found,
+            defaults=self.defaults,
         )  # fmt: skip
         joined = self.transport.join(hello, self.state)
         self.heals += len(joined.heals)

@@ -146,7 +146,6 @@ class Joined:
         new_member: The island was not a member before and continues at the run's next slot, regardless of its own.
         late: The other islands are already training.
         receipts: The outcomes of this island's latest deltas, if the transport knows them.
-        guarded: False if the hub's release lacks the guard on deltas.
     """
 
     step: int
@@ -155,7 +154,6 @@ class Joined:
     new_member: bool = False
     late: bool = False
     receipts: Receipts | None = None
-    guarded: bool = True
 
     def as_one_heal(self) -> Heal:
         """Combine repeated catch-up downloads into a single heal."""
@@ -348,10 +346,6 @@ class Transport(ABC):
     def is_rolled_back(self) -> bool:
         """Whether the run is known to have a later generation than this island, which must then join again."""
         return False
-
-    def lacking(self, key: str) -> str:
-        """Name the hub or a peer whose release cannot amend a setting of ``amendments.NEWER``, or return "". May block."""
-        return ""
 
     def offline_reason(self) -> str:
         """Return why the island should save and leave because its work cannot be merged, or ""."""

@@ -80,8 +80,6 @@ class HubServer:
             self.store = FileStore(folder, every, parts, disk) if folder else NoStore()
             if self._pool is not None:
                 self._pool.begin(self.store.epoch)
-                if spools:
-                    self._pool.require_relay()
             # A replaying island may lag by any number of slots, and must apply each one.
             log = ResultLog(folder and folder / "results", log_size if script is None else float("inf"))
             hub = self._hub = Hub(timeouts, self.store, ActiveClock(), self._pool, log, script, disk)

@@ -23,9 +23,9 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import SPOOL
 from torchtitan_diloco.hub.http.routes import STATUS, Service
 from torchtitan_diloco.hub.spool_parts import Attachment, worker_at
-from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
-from torchtitan_diloco.net.hub_protocol import Behind, HubNote, Pending, Problem, Unknown
+from torchtitan_diloco.net.hub_protocol import Behind, HubNote, Pending, Problem, Unknown, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import (
     NOTE,
@@ -48,6 +48,7 @@ logger = logging.getLogger(__name__)
 PAUSE_S = 0.25  # folder polling interval
 NOTES_S = 1.0  # minimum interval between notes to an island
 KEEPALIVE_S = 60.0  # longest interval between notes to an island that sends heartbeats
+NO_WAIT = Wait("")
 
 
 @dataclass(slots=True)
@@ -60,7 +61,7 @@ class Sender:
         read: Sequence numbers of the responses it has read.
         announced: Slot requests whose header the hub has received.
         done: Files that need no response.
-        why: Reason its join is waiting.
+        wait: What its join is waiting for.
         stranger: Reason it is not a member.
         awaited: Islands for which its open slots were waiting in the latest turn.
         noted: Sequence number of its newest note.
@@ -75,7 +76,7 @@ class Sender:
     read: set[int] = field(default_factory=set)
     announced: set[str] = field(default_factory=set)
     done: set[str] = field(default_factory=set)
-    why: str = ""
+    wait: Wait = NO_WAIT
     stranger: str = ""
     noted: int = -1
     last_note: dict[str, Any] = field(default_factory=dict)
@@ -94,6 +95,7 @@ class SpoolReader:
         """Raises UserError when the folder cannot be written."""
         self._spool, self._hub, self._run_id, self._lease_s = spool, service.hub, run_id, lease_s
         self._broken = broken
+        self._require_protocol = service.require_protocol
         up, down, refused = folders(spool, run_id)
         try:
             self._inbox = Inbox(up, refused, proves=service.access.proves)
@@ -177,7 +179,7 @@ class SpoolReader:
         if message.name.kind != NOTE:
             logger.warning("%s failed authentication", message.name)
             error = "the message is not signed with this island's token"
-            await self._answer(message, {"refusal": Problem("forbidden", error).to_json()})
+            await self._answer(message, {"refusal": Problem.of(RequestError("forbidden", error)).to_json()})
 
     async def _handle_note(self, sender: Sender, note: Message) -> None:
         """Process a heartbeat note, which lists the files that the island read or received damaged."""
@@ -225,7 +227,7 @@ class SpoolReader:
             return await handle(sender, message, int(number or 0))
         except RequestError as error:
             await self._cancel_contribution(message)
-            await self._answer(message, {"refusal": Problem(error.kind, str(error)).to_json()})
+            await self._answer(message, {"refusal": Problem.of(error).to_json()})
             return True
         except Unanswered as error:
             if str(message.name) not in self._complained:
@@ -248,6 +250,12 @@ class SpoolReader:
     # ---- requests --------------------------------------------------------------------------------------------------
 
     async def _join(self, sender: Sender, message: Message, _: int) -> bool:
+        try:
+            self._require_protocol(message.member.island, message.body)
+        except Busy as error:
+            # As an answer, this would be retried until the walltime. A wait ends after lighthouse.patience_s.
+            sender.wait = Wait(f"an upgrade: {error}")
+            return False
         holder, over = (
             self._hub.membership.holder(message.member.island),
             self._hub.membership.incarnations.is_over,
@@ -270,7 +278,7 @@ class SpoolReader:
         reply = await self._request(message.member, "POST", "/join", message.body)
         self._hub.membership.use_spool(message.member, self._lease_s)
         sender.stranger = ""
-        sender.why = str(reply.get("why", ""))
+        sender.wait = Wait.from_json(reply) if reply["status"] == "wait" else NO_WAIT
         if reply["status"] == "wait":
             return False
         if reply["status"] == "take":
@@ -475,11 +483,12 @@ class SpoolReader:
         note = HubNote(
             sorted(sender.done),
             sorted(map(str, refused)),
-            sender.why,
+            sender.wait.why,
             sender.stranger,
             noted,
             sorted(sender.awaited),
             sender.fastest,
+            sender.wait.awaited,
         ).to_json()
         quiet_s = time.monotonic() - sender.last_note_at
         is_keepalive = sender.is_owed_note and quiet_s >= KEEPALIVE_S
@@ -542,8 +551,7 @@ class SpoolReader:
         if response.status_code not in STATUS.values():
             raise Unanswered(f"{method} {path} answers {response.status_code}: {response.text[:200]}")
         try:
-            problem = Problem.from_json(response.json())
-            raise RequestError(problem.kind, str(problem.error))
+            raise Problem.from_json(response.json()).as_error()
         except ValueError:
             raise Unanswered(f"{method} {path} answers {response.status_code}") from None
 

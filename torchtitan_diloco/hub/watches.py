@@ -139,7 +139,7 @@ class Watches:
             nbytes = waiting.get(entry.member, 0) + self._hub.handshake.uploads.requested(entry.member)
             backlog_s = self._backlog_s(nbytes, interval_s + delay_s)
         facts = Facts("absent", is_heard, is_merged, interval_s, delay_s, backlog_s)
-        # A new job may join before its first report arrives, and islands before 0.2.0 send none.
+        # A new job may join before its first report arrives.
         holder = self._hub.membership.holder(island)
         is_new_job = holder is not None and holder.member.incarnation.rstrip("+") != summary.incarnation
         if entry is not None and (received is None or is_new_job):

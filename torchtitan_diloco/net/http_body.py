@@ -15,10 +15,14 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM
+from torchtitan_diloco.net.hub_protocol import Problem
+from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import whole
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.sharded import read_bytes
 
 CHUNK_LIMIT = 16 << 20  # payload bytes per request
@@ -162,7 +166,14 @@ def query(request: Request, name: str) -> int:
     return whole(request.query_params.get(name, ""), name)
 
 
-def problem(reason: str, kind: str, status: int, headers: dict[str, str] | None = None) -> Response:
+def problem(
+    reason: str,
+    kind: str,
+    status: int,
+    headers: dict[str, str] | None = None,
+    defaults: RunDefaults | None = None,
+) -> Response:
     # The reason must be deliverable regardless of its content.
     shown = reason[:REASON_LIMIT].encode(errors="replace").decode()
-    return JSONResponse({"error": shown, "kind": kind}, status_code=status, headers=headers)
+    body = Problem(PROTOCOL, __version__, kind=kind, error=shown, defaults=defaults)
+    return JSONResponse(body.to_json(), status_code=status, headers=headers)

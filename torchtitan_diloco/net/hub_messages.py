@@ -22,16 +22,16 @@ from torchtitan_diloco.config.schema.outer import (
 from torchtitan_diloco.config.schema.ranges import OUTER_LR, Range
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import OtherRelease
-from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
+from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.validation import described
-from torchtitan_diloco.outer.amendments import NEWER, TOKENS, differences, differing_values
+from torchtitan_diloco.outer.amendments import TOKENS, differences, differing_values
 from torchtitan_diloco.outer.budget import Budget
-from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS, remedy
 from torchtitan_diloco.outer.compared import UNFUSED_RDA, describe_differences
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.first_sequence import FirstSequence
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, averaged_names
-from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM, changed, identity_in
+from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.moments import MomentSchedule
@@ -55,6 +55,7 @@ from torchtitan_diloco.outer_factory import (
     merge_weight,
     with_lr_factors,
 )
+from torchtitan_diloco.store.migrations.slot_record import migrate_slot_record
 
 RETRY_S = 1.0
 MOST_FRAGMENTS, MOST_VALUES = 10_000, 1 << 40
@@ -265,11 +266,6 @@ class RunSpec:
             raise RequestError(
                 "refused", f"{why}; a run cannot change its model, so restore these or start a branch"
             )
-        if AVERAGED_BUFFERS in self.differences(old):
-            raise RequestError("refused", why)
-        if {HELD_OUT_FROM, "data.held_out"}.intersection(self.differences(old)) == {HELD_OUT_FROM}:
-            placement = old.settings.get(HELD_OUT_FROM)
-            raise RequestError("refused", f'{why}; set data.held_out_from = "{placement}" on this island')
         # ``carry`` judges the sizes of the fragments, which are the only difference that is no setting.
         settings = differences(self.settings, old.settings, but=())
         if fixed := [key for key in settings if not key.startswith(CHANGEABLE) or key.startswith(_PARTITION)]:
@@ -389,14 +385,13 @@ class RunSpec:
     def disagreement(self, other: "RunSpec", but: Collection[str] = ()) -> str:
         """Explain why the other spec is incompatible, ignoring the settings in ``but``. Return "" if it is compatible."""
         if other.run_id != self.run_id:
-            return f"{OTHER_RUN} {self.run_id}, not {other.run_id}"
+            return f"this hub serves run {self.run_id}, not {other.run_id}"
         values = differing_values(other.settings, self.settings, but)
         if not values and self.differences(other, but):
             values = {"fragments": (other.sizes, self.sizes)}
         if not values:
             return ""
-        how = remedy(other.settings, self.settings)
-        return f"the islands of a run must agree on {describe_differences(values, 'in the run')}{how}"
+        return f"the islands of a run must agree on {describe_differences(values, 'in the run')}"
 
     def differences(self, other: "RunSpec", but: Collection[str] = ()) -> list[str]:
         """Return the keys that make the two specs incompatible."""
@@ -412,10 +407,8 @@ class Hello:
     Attributes:
         overdue: The island has timed out waiting for others.
         amend: Resume a stopped run under this spec.
-        follows_rollbacks: False for versions that cannot read a rolled-back state.
         rejoins: The island was admitted before, and continues with its own state.
         record_bytes: Size of the packed model record that the island can upload; 0 if it has none.
-        amendable: The settings of ``amendments.NEWER`` that the island's release can apply.
     """
 
     member: Member
@@ -424,10 +417,9 @@ class Hello:
     state: Mapping[str, Any]
     overdue: bool = False
     amend: bool = False
-    follows_rollbacks: bool = True
     rejoins: bool = False
     record_bytes: int = 0
-    amendable: tuple[str, ...] = tuple(NEWER)
+    defaults: RunDefaults = field(default_factory=RunDefaults)
 
     @classmethod
     def from_json(cls, member: Member, run_id: str, data: Mapping[str, Any]) -> "Hello":
@@ -437,7 +429,7 @@ class Hello:
         state = described(join.state, len(spec.sizes))
         return cls(
             member, spec, join.step, state, join.overdue is True, join.amend is True,
-            join.follows_rollbacks is True, join.rejoins is True, join.record_bytes, join.amendable,
+            join.rejoins is True, join.record_bytes, join.defaults,
         )  # fmt: skip
 
     def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:
@@ -489,17 +481,18 @@ class SlotRecord(SlotResult):
         return self.numbers.get(island, self.slot)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the record for islands, whose earlier versions reject unknown fields."""
-        omitted = (
-            "numbers",
-            "norms",
-            "factors",
-            *(name for name in ("requests", "discounts") if not getattr(self, name)),
-        )
+        """Return the record for islands."""
+        empty = [name for name in ("requests", "discounts") if not getattr(self, name)]
+        omitted = ("numbers", "norms", "factors", *empty)
         return {name: value for name, value in to_builtins(self).items() if name not in omitted}
 
     def to_stored(self) -> dict[str, Any]:
         return self.to_json() | ({"numbers": dict(self.numbers)} if self.numbers else {})
+
+    @classmethod
+    def from_stored(cls, data: Mapping[str, Any]) -> "SlotRecord":
+        """Like ``from_json``, for a record that any release has written."""
+        return cls.from_json(migrate_slot_record(data))
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "SlotRecord":

@@ -1,15 +1,20 @@
 """The JSON bodies of the hub's requests and responses, for islands and the hub alike. docs/protocol.md has the routes.
 
-Readers ignore unknown fields. A field with a default may be absent, as it is in messages of earlier versions.
+Readers ignore unknown fields. A field with a default may be absent.
 """
 
 from collections.abc import Mapping, Sequence
-from enum import Enum, auto
+from enum import Enum
 from typing import Annotated, Any, Self
 
 import msgspec
 from msgspec import field
 
+from torchtitan_diloco import __version__
+from torchtitan_diloco.errors import OtherRelease
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.schema import Natural, convert
@@ -22,10 +27,6 @@ Flag = Any
 Unchecked = Any
 """A value that the hub only compares or displays."""
 
-# The parts of ``Wait.why`` from which ``Wait.awaited`` follows. Released hubs send the same words.
-ISLANDS_PRESENT = "islands present"
-TO_UPLOAD = "to upload"
-MAY_HOLD_STATE = "may hold later state"
 MODEL_RECORD = "model_record"
 """The name under which `SendState` asks for the island's packed model record."""
 
@@ -44,28 +45,58 @@ class Body(msgspec.Struct, frozen=True, omit_defaults=True):
         return body
 
 
-class Problem(Body, frozen=True):
+class Release(Body, frozen=True):
+    """The fields by which two sides learn whether they can share a run. No release may change them."""
+
+    protocol: int = UNNUMBERED
+    version: Annotated[str, msgspec.Meta(max_length=100)] = ""
+
+    def mismatch(self, *, here: str, there: str) -> OtherRelease | None:
+        """Return the error for this release of the side ``there``, unless it has the protocol of this process."""
+        if self.protocol == PROTOCOL:
+            return None
+        return other_release(self.protocol, self.version, here=here, there=there)
+
+
+THIS_RELEASE = Release(PROTOCOL, __version__)
+
+
+class Problem(Release, frozen=True, kw_only=True):
     """A rejected request; see ``RequestError``."""
 
     kind: Unchecked
     error: Unchecked
+    defaults: RunDefaults | None = None
+
+    @classmethod
+    def of(cls, error: RequestError) -> "Problem":
+        return cls(error.protocol, error.version, kind=error.kind, error=str(error), defaults=error.defaults)
+
+    def as_error(self) -> RequestError:
+        return RequestError(
+            self.kind, str(self.error), defaults=self.defaults, protocol=self.protocol, version=self.version
+        )
 
 
 # ---- requests ------------------------------------------------------------------------------------------------------
 
 
 class Join(Body, frozen=True, omit_defaults=False):
-    """See ``Hello``."""
+    """See ``Hello`` and ``Release``.
 
-    spec: dict[str, Any] = field(name="terms")
+    A hub without a protocol number requires the field "terms", and so rejects this request before it acts on it.
+    """
+
+    spec: dict[str, Any]
     step: Natural
     state: Mapping[str, Any]
     overdue: Flag = False
     amend: Flag = False
-    follows_rollbacks: Flag = False
     rejoins: Flag = False
     record_bytes: Natural = 0
-    amendable: tuple[str, ...] = ()
+    defaults: RunDefaults = RunDefaults()
+    protocol: int = PROTOCOL
+    version: str = __version__
 
 
 class Admit(Body, frozen=True):
@@ -115,11 +146,11 @@ class Reply(Body, frozen=True, tag_field="status"):
 class Awaited(Enum):
     """What holds up a join."""
 
-    FOUNDERS = auto()
+    FOUNDERS = "founders"
     """Too few islands are present to start the run. The island's own timeout ends this wait."""
-    STATE = auto()
+    STATE = "state"
     """Another island has, or may have, the run's state. The hub ends this wait if that island is dead."""
-    OTHER = auto()
+    OTHER = "other"
 
 
 class Wait(Reply, frozen=True, tag="wait"):
@@ -127,21 +158,11 @@ class Wait(Reply, frozen=True, tag="wait"):
 
     Attributes:
         present: Number of islands so far, if the run waits for more.
-        uploaded: Bytes so far, if it waits for another island's state. Islands before 0.6.0 time out unless it grows.
     """
 
     why: str
     present: int | None = field(default=None, name="founders")
-    uploaded: int | None = None
-
-    @property
-    def awaited(self) -> Awaited:
-        """The kind of wait. It is read from ``why``, because a spool carries only that field."""
-        if ISLANDS_PRESENT in self.why:
-            return Awaited.FOUNDERS
-        if TO_UPLOAD in self.why or MAY_HOLD_STATE in self.why:
-            return Awaited.STATE
-        return Awaited.OTHER
+    awaited: Awaited = Awaited.OTHER
 
 
 class SendState(Reply, frozen=True, tag="upload"):
@@ -163,10 +184,7 @@ class StateOffer(Body, frozen=True):
 
     Attributes:
         settled: No open slot excludes the island, so it need not reload the state before its first slot.
-        log: The hub has a result log.
-        leases: The hub supports elastic data.
-        guard: The hub applies the guard on deltas.
-        amendable: The settings of ``amendments.NEWER`` that the hub knows.
+        log: The island can read the hub's result log. Through a spool, that needs attached results.
     """
 
     settled: bool
@@ -175,12 +193,9 @@ class StateOffer(Body, frozen=True):
     tensors: list[str]
     step: int
     present: list[int]
-    receipts: Receipts | None = None
+    receipts: Receipts
     log: bool = False
     at: Mapping[str, str] = {}
-    leases: bool = False
-    guard: bool = False
-    amendable: tuple[str, ...] = ()
 
     def path_of(self, name: str) -> str:
         return self.at.get(name) or f"/state/{self.key}/{name}"
@@ -240,7 +255,7 @@ class Consumed(Reply, frozen=True, tag="consumed"):
 
     slot: int
     participants: tuple[int, ...]
-    reason: str = ""
+    outliers: Mapping[int, str] = {}
     discount: float = 1.0
 
 
@@ -253,7 +268,7 @@ class HubNote(Body, frozen=True):
 
     Attributes:
         read, refused: The island's files that need no response, and those that arrived damaged.
-        why: The reason that its join is waiting.
+        why, holdup: The ``why`` and ``awaited`` of the `Wait` of its join.
         stranger, noted: The reason that it is not a member, and the sequence number of the note that showed this.
         awaited: The other islands for which its open slots are waiting.
         fastest: As in ``Alive``.
@@ -266,3 +281,4 @@ class HubNote(Body, frozen=True):
     noted: int
     awaited: list[int] = []
     fastest: Pace | None = None
+    holdup: Awaited = Awaited.OTHER

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict
+from typing import Any
 
 import xxhash
 from starlette.requests import Request
@@ -22,6 +23,7 @@ KEY_LIMIT = 300  # characters
 LONGEST_POLL_S = 1.0
 
 Handler = Callable[[Request], Awaitable[Response]]
+Unwrap = Callable[[int, dict[str, Any]], Any]
 
 
 def key_of(peer: Member, turn: int, topic: str) -> str:
@@ -50,8 +52,16 @@ def _incoming(request: Request, key: str) -> Address:
 class InboxRoutes:
     """Handlers are idempotent and raise RequestError. An island can only send as itself and read its own messages."""
 
-    def __init__(self, inbox: Inbox, lists_all: bool = True) -> None:
-        """``lists_all``: the reply to a heartbeat lists every island, instead of only the holder of the caller's id."""
+    def __init__(
+        self, inbox: Inbox, lists_all: bool = True, unwrap: Unwrap = lambda island, data: data
+    ) -> None:
+        """Serve an inbox.
+
+        Args:
+            lists_all: The reply to a heartbeat lists every island, instead of only the holder of the caller's id.
+            unwrap: Returns the status in an island's heartbeat. Raises RequestError.
+        """
+        self._unwrap = unwrap
         self.inbox, self._lists_all = inbox, lists_all
         self._arrived = asyncio.Condition()
 
@@ -59,7 +69,8 @@ class InboxRoutes:
         return [("POST", STATUS, self._status), ("PUT", MESSAGE, self._put), ("GET", MESSAGE, self._get)]
 
     async def _status(self, request: Request) -> Response:
-        status = Status.from_json(message(await body_of(request, STATUS_LIMIT)))
+        data = message(await body_of(request, STATUS_LIMIT))
+        status = Status.from_json(self._unwrap(_caller(request).island, data))
         if status.member != _caller(request):
             raise RequestError("malformed", "the status belongs to another island")
         self.inbox.announce(status)

@@ -7,7 +7,6 @@ from typing import Any
 
 from torchtitan_diloco.outer.amendments import (
     AMENDABLE,
-    NEWER,
     SYNC_EVERY,
     TOKENS,
     WEIGHTS,
@@ -28,13 +27,6 @@ def new_request_id() -> str:
 
 def describe(request: Mapping[str, Any]) -> str:
     return ", ".join(f"{key} = {value}" for key, value in request.items())
-
-
-def needs_upgrade(key: str, where: str) -> str:
-    """Explain that a setting of ``NEWER`` cannot be amended until the hub or island ``where`` is upgraded."""
-    return (
-        f"{key} cannot be changed yet; upgrade torchtitan-diloco to {NEWER[key].version} or newer on {where}"
-    )
 
 
 def changes_of(

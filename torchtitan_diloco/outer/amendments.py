@@ -11,7 +11,6 @@ from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
 from torchtitan_diloco.outer import first_sequence
-from torchtitan_diloco.outer.features import Requirement
 from torchtitan_diloco.outer.identity import CHAT_ENCODING, IDENTITY, changed, identity_in
 from torchtitan_diloco.outer.registry import Shape
 
@@ -50,10 +49,6 @@ AMENDABLE: dict[str, Callable[[Any], bool]] = {
     LR_SCALE: lambda value: _is_number(value, 0, LARGEST_LR_SCALE) and value > 0,
 }
 """Amendable setting -> validator of its values."""
-
-NEWER = {LR_SCALE: Requirement(LR_SCALE, "0.4.0")}
-"""The amendable settings that some releases lack. Islands and hubs list those that they have, since an older island would
-adopt such an amendment from a hub without applying it."""
 
 
 def check(changes: Any) -> Changes:

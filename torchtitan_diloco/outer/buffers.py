@@ -22,9 +22,6 @@ Rule = Literal["average", "outer_step"]
 AVERAGED_BUFFERS = "model.averaged_buffers"
 """The setting that islands compare. It is absent if no buffer is averaged."""
 
-FOLLOW = f'; the run has begun without averaging its buffers, so set {SETTING} = "{OUTER_STEP}"'
-"""Ends the refusal of an island that could join with that value."""
-
 MARK = "averaged_buffers"
 """Key in the "own" part of a checkpoint's outer.json, and in an event tape, if the run averages buffers."""
 
@@ -36,11 +33,6 @@ def as_settings(names: Collection[str]) -> dict[str, Any]:
     """Return the setting by which islands compare the names of their averaged buffers."""
     digest = hashlib.sha256(json.dumps(sorted(names)).encode()).hexdigest()[:8]
     return {AVERAGED_BUFFERS: {"count": len(names), "digest": digest}} if names else {}
-
-
-def remedy(island: Mapping[str, Any], run: Mapping[str, Any]) -> str:
-    """Return ``FOLLOW`` if it applies to an island and a run with these settings, and otherwise ""."""
-    return FOLLOW if AVERAGED_BUFFERS in island.keys() - run.keys() else ""
 
 
 def rule_of(description: Mapping[str, Any]) -> Rule | None:

@@ -2,52 +2,38 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum, auto
-from functools import lru_cache
+from enum import Enum
+from typing import NamedTuple
 
 from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.outer.leases import Request
-from torchtitan_diloco.outer.outliers import parse_outliers
-
-# These sentences are part of the protocol: released islands and hubs send them, and refuse a record with more fields.
-IDLE = "no island has made a step since it last applied the fragment"
-NO_FINITE_DELTA = "no delta is finite"
-NOT_FINITE = "the outer step is not finite"
+from torchtitan_diloco.outer.outliers import describe_outliers
 
 
 class Failure(Enum):
-    """The reasons for a failed slot that an island acts on."""
+    """The kinds of failed slots that an island acts on. The values are sent and stored."""
 
-    IDLE = auto()
+    IDLE = "idle"
     """There was nothing to merge, as at the end of a run with overlap. This is harmless."""
-    NO_FINITE_DELTA = auto()
-    OUTER_STEP_NOT_FINITE = auto()
+    NO_FINITE_DELTA = "no_finite_delta"
+    OUTER_STEP_NOT_FINITE = "outer_step_not_finite"
 
 
-_FAILURES = {
-    IDLE: Failure.IDLE,
-    NO_FINITE_DELTA: Failure.NO_FINITE_DELTA,
-    NOT_FINITE: Failure.OUTER_STEP_NOT_FINITE,
-}
+class Cause(NamedTuple):
+    """The fields of a `SlotResult` that say why the slot failed, or which of its deltas are outliers."""
+
+    reason: str
+    failure: Failure | None = None
+    outliers: Mapping[int, str] = {}
+
+    @classmethod
+    def of_outliers(cls, outliers: Mapping[int, str]) -> "Cause":
+        return cls(describe_outliers(outliers), outliers=dict(outliers))
 
 
-@dataclass(frozen=True, slots=True)
-class Reason:
-    """The meaning of a slot's ``reason``.
-
-    Attributes:
-        failure: None if the slot has not failed, or if its sentence is only for people.
-        outliers: The islands whose deltas have an abnormal norm, each with an explanation.
-    """
-
-    failure: Failure | None
-    outliers: Mapping[int, str]
-
-
-@lru_cache(maxsize=64)
-def parse_reason(sentence: str) -> Reason:
-    """Translate the sentence of a peer, a hub or a plug-in's transport. No other code may decide by its words."""
-    return Reason(_FAILURES.get(sentence), parse_outliers(sentence))
+IDLE = Cause("no island has made a step since it last applied the fragment", Failure.IDLE)
+NO_FINITE_DELTA = Cause("no delta is finite", Failure.NO_FINITE_DELTA)
+NOT_FINITE = Cause("the outer step is not finite", Failure.OUTER_STEP_NOT_FINITE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +47,9 @@ class SlotResult:
         members: All recipients of the result, with their shards.
         contested: See ``quorum.ParticipantSet``.
         present: The islands present when the slot ended.
-        reason: Why the slot failed, or which of its deltas are outliers, as a sentence for the wire and the log.
-            Code reads ``failure`` and ``outliers`` instead.
+        reason: Why the slot failed, or which of its deltas are outliers, as a sentence for the log.
+        failure: The kind of failure, if an island acts on it.
+        outliers: The islands whose deltas have an abnormal norm, each with an explanation.
         asked: Amendments that the slot adopts if it commits.
         requests: The members' requests for leases, with elastic data.
     """
@@ -80,21 +67,13 @@ class SlotResult:
     reason: str = ""
     asked: Mapping[str, Changes] = field(default_factory=dict)
     requests: Mapping[int, Request] = field(default_factory=dict, kw_only=True)
-
-    @property
-    def failure(self) -> Failure | None:
-        """Why the slot failed, if an island acts on that reason."""
-        return parse_reason(self.reason).failure
+    failure: Failure | None = field(default=None, kw_only=True)
+    outliers: Mapping[int, str] = field(default_factory=dict, kw_only=True)
 
     @property
     def empty(self) -> bool:
         """Whether there was nothing to merge. The protocol ends such a slot as "failed", but it is not reported as one."""
         return self.status == "failed" and self.failure is Failure.IDLE
-
-    @property
-    def outliers(self) -> dict[int, str]:
-        """The islands whose deltas have an abnormal norm, with the reasons."""
-        return dict(parse_reason(self.reason).outliers)
 
     @property
     def rejected(self) -> list[int]:

@@ -5,7 +5,6 @@ excuse it. A change of scale on all islands is therefore accepted.
 """
 
 import math
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_low
@@ -28,8 +27,6 @@ NEGLIGIBLE = 1e-3
 """A delta below this fraction of the weights' norm says nothing about the size of a healthy one."""
 NEGLIGIBLE_AMONG_PEERS = 1e-5
 """The same with two or more peers. Embeddings of unit variance can put healthy deltas below ``NEGLIGIBLE``."""
-
-_FINDING = re.compile(r"the delta of island (\d+) is an outlier: ([^;]*)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,10 +139,5 @@ def find_outliers(deltas: Mapping[int, DeltaReport], earlier: Sequence[DeltaRepo
 
 
 def describe_outliers(outliers: Mapping[int, str]) -> str:
-    """Return a slot's ``reason``. It carries the findings because released islands refuse a record with more fields."""
+    """Return the ``reason`` of a slot with outliers."""
     return "; ".join(f"the delta of island {i} is an outlier: {why}" for i, why in sorted(outliers.items()))
-
-
-def parse_outliers(reason: str) -> dict[int, str]:
-    """Invert ``describe_outliers``. Any other reason has no outliers."""
-    return {int(island): why for island, why in _FINDING.findall(reason)}

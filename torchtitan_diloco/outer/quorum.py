@@ -181,5 +181,6 @@ def settled(participants: ParticipantSet, headers: Mapping[int, Header]) -> dict
         "contested": participants.contested,
         "asked": participants.asked,
         "reason": describe_outliers(participants.outliers),
+        "outliers": dict(participants.outliers),
         "requests": {i: headers[i].lease for i in participants.members if headers[i].lease},
     }

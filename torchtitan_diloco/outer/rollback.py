@@ -15,7 +15,6 @@ from torchtitan_diloco.outer.schema import Natural, convert
 
 FORMAT = 4
 """Format of a state description with rollbacks or leases. Versions that would ignore them reject it."""
-UPGRADE = "the run was rolled back, which this version of torchtitan-diloco cannot follow; upgrade it"
 _BITS = 64  # of the count in a ``standing``
 
 State = Mapping[str, Any]

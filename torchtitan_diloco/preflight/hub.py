@@ -14,6 +14,7 @@ from torchtitan_diloco.errors import Finding, UserError, error_chain
 from torchtitan_diloco.listening import port_of
 from torchtitan_diloco.net.auth_tokens import read_token
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header, make_client
+from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.tls import client_context, distrust
 from torchtitan_diloco.preflight.connections import ANSWER_S, CONNECT_S, why
 from torchtitan_diloco.preflight.rows import Probe, Row, look
@@ -196,9 +197,8 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None
             "correct transport.urls, or start the hub there",
         )
     try:
-        reply = answer.json()
-        kind, reason = str(reply["kind"]), str(reply["error"])
-    except (ValueError, KeyError, TypeError):
+        problem = Problem.from_json(answer.json())
+    except ValueError:
         return (
             "fail",
             f"it answers {answer.status_code} without a reason",
@@ -206,12 +206,16 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None
         )
     if secret:
         return "fail", secret.message, secret.remedy
+    if mismatch := problem.mismatch(here=f"island {config.island.id}", there="the hub"):
+        return "fail", str(mismatch), "install the same release at all sites and on the hub"
+    kind = problem.kind
+    reason = str(problem.error)
     if kind == "stranger":
         return "ok", f"island {config.island.id} of run {config.job.name} is accepted", ""
     if kind == "forbidden":
         remedy = f"give transport.token_file with the token that hub.tokens has for island-{config.island.id}"
         return "fail", reason, remedy
-    if kind == "refused":
+    if kind == "other_run":
         return "fail", f"{reason}, and job.name is {config.job.name}", "use the hub's job.name"
     return (
         "fail",

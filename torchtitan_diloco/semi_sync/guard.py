@@ -154,7 +154,7 @@ class DeltaGuard:
         why = self._unreported
         self._unreported = ""
         reasons = {**outcome.outliers, self._trace.island: why}
-        return replace(outcome, reason=describe_outliers(reasons)) if why else outcome
+        return replace(outcome, reason=describe_outliers(reasons), outliers=reasons) if why else outcome
 
     def _count_rejection(self, why: str, is_harmful: bool) -> None:
         self.resets += 1
@@ -189,14 +189,6 @@ class DeltaGuard:
             self._stored = Stored(stored.history, steady_since=stored.steady_since)
         else:
             self._stored = Stored([[] for _ in stored.history])
-
-    def check_support(self, guarded: bool) -> None:
-        """Raise an alert if the island has joined a hub that ignores its reports."""
-        if not guarded and self._config.mode != "off":
-            self._trace.alert(
-                "guard",
-                "the hub's version has no guard on deltas, so it merges outliers; upgrade torchtitan-diloco on the hub",
-            )
 
     def state(self) -> dict[str, Any]:
         state: dict[str, Any] = msgspec.to_builtins(self._stored)

@@ -2,15 +2,14 @@
 
 import contextlib
 import logging
-from collections.abc import Callable
 from functools import reduce
 from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.requests import asked, take_back
-from torchtitan_diloco.outer.amendment_requests import changes_of, needs_upgrade
-from torchtitan_diloco.outer.amendments import LR_SCALE, NEWER, WEIGHTS, Amendment, Changes, history
+from torchtitan_diloco.outer.amendment_requests import changes_of
+from torchtitan_diloco.outer.amendments import LR_SCALE, WEIGHTS, Amendment, Changes, history
 from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.settings_in_effect import repairs, settings_in_effect, still_wanted
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
@@ -34,12 +33,10 @@ class LiveConfig:
         self._refused: set[str] = set()
         self._acknowledged: set[str] = set()  # adopted by any history that this job has followed
 
-    def wanted(
-        self, slot: int, clock: SlotClock, sources: list[str], lacking: Callable[[str], str] = lambda key: ""
-    ) -> dict[str, Changes]:
+    def wanted(self, slot: int, clock: SlotClock, sources: list[str]) -> dict[str, Changes]:
         """Return the amendment requests for the header of ``slot``. Gateway only; rejections are permanent.
 
-        ``sources`` lists the island's corpora in configuration order. ``lacking`` is ``Transport.lacking``.
+        ``sources`` lists the island's corpora in configuration order.
         """
         found = repairs(self.agreed)
         if clock.budget:
@@ -53,9 +50,6 @@ class LiveConfig:
             if name in known or is_outdated:
                 continue
             try:
-                for key in changes.keys() & NEWER.keys():
-                    if where := lacking(key):
-                        raise ValueError(needs_upgrade(key, where))
                 found[name] = changes_of(
                     changes,
                     slot,

@@ -151,7 +151,6 @@ class Session:
             MembershipFile(setup.trace.folder).clear()
         if hello.lost_checkpoints:
             self._require_latest_model(hello.lost_checkpoints)
-        self.guard.check_support(joined.guarded)
         return replace(joined, new_member=True)
 
     def _hello(self, clock: SlotClock, step: int, *, finished: bool, was_member: bool) -> Hello:
@@ -182,7 +181,7 @@ class Session:
             weights_at=setup.weights_at,
             tokens_ahead=setup.tokens_ahead,
             is_rejoining=self._is_rejoining,
-            defaults=setup.defaults,
+            defaults=setup.defaults.as_begun() if self.rejoins else setup.defaults,
         )
 
     def _require_latest_model(self, error: str) -> None:

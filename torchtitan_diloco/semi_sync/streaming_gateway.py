@@ -190,7 +190,7 @@ class StreamingGateway:
             outcome = replace(outcome, status="behind", reason="taken from another island meanwhile")
         if flight.withheld and outcome.failure is Failure.NO_FINITE_DELTA:
             # ``offer`` has marked the withheld delta as not finite only to have its samples skipped.
-            outcome = replace(outcome, reason=IDLE)
+            outcome = replace(outcome, **IDLE._asdict())
         self._commit(flight, outcome)
         # The outcome is broadcast, and the anchor reaches the ranks through the data path instead.
         return replace(outcome, advance=None)

@@ -172,9 +172,7 @@ class StreamingLoop(OuterLoop):
     ) -> None:
         """Write the slot's header now, and have the data path compute, encode and offer the delta. Gateway only."""
         gateway = self._gateway_calls.target
-        asked = self.live_config.wanted(
-            flight.slot, self.clock, self.data.sources(), gateway.transport.lacking
-        )
+        asked = self.live_config.wanted(flight.slot, self.clock, self.data.sources())
         gateway.offer(flight, self.counters, asked, delta, moments, self.own_interval(flight.slot))
 
     def await_result(self, flight: PendingSync, at_once: bool) -> Outcome:

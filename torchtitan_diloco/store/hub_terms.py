@@ -5,6 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.store.migrations.defaults import defaults_of
 from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
 
 STATE = "state.json"
@@ -37,5 +38,14 @@ def current_manifest(stored: dict[str, Any], folder: Path) -> dict[str, Any]:
         kind = NewerFormat if found > FORMAT else ValueError
         raise kind(f"it has format {found!r}, this version reads {FORMAT}")
     terms = migrate_terms(stored["terms"])
-    terms["defaults"] = {}
+    terms["defaults"] = defaults_of(_newest_record_settings(folder), terms["settings"])
     return stored | {"format": FORMAT, "terms": terms}
+
+
+def _newest_record_settings(hub_folder: Path) -> dict[str, Any]:
+    """Return the settings in the model record of a hub's newest milestone; nothing without a readable one."""
+    with suppress(*_MALFORMED):
+        records = hub_folder.glob("milestones/step-*/model_record.json")
+        newest = max(records, key=lambda path: int(path.parent.name.removeprefix("step-")))
+        return dict(json.loads(newest.read_bytes())["settings"])
+    return {}

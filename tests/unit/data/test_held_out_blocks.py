@@ -81,6 +81,8 @@ def test_a_hub_refuses_other_held_out_samples_even_as_an_amendment(tmp_path):
     commit(hub, a_run(hub, **stored), 0)
     hub.run.store.close()
     hub = a_hub(store=FileStore(tmp_path))
-    with pytest.raises(RequestError, match=r'set data\.held_out_from = "end"'):
+    with pytest.raises(
+        RequestError, match=r"held_out_from: 'blocks' here, 'end' in the run.* cannot be changed"
+    ):
         Talker(hub, 0, "b").join(amend=True, **stored | {HELD_OUT_FROM: "blocks"})
     hub.run.store.close()

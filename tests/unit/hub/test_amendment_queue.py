@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.helpers.hub_requests import Talker, a_hub, a_run, commit, merge, spec_of
+from tests.helpers.hub_requests import a_hub, a_run, commit, merge
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core import amendment_queue
 from torchtitan_diloco.hub.health import HubHealth
@@ -12,7 +12,6 @@ from torchtitan_diloco.hub.storage.ownership import claim
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.outer.amendments import (
     LR,
     LR_SCALE,
@@ -148,23 +147,6 @@ def test_a_request_does_not_outlive_the_run():
     assert hub.run.is_done and fates(hub) == ["dropped"]
     with pytest.raises(RequestError, match="the run is done"):
         request(hub, {LR: 0.1}, "2")
-
-
-def test_no_island_that_would_ignore_a_scale_is_in_a_run_that_has_one():
-    talkers = a_run(hub := a_hub())
-    old = Talker(hub, 2)
-    hello = Hello(old.member, spec_of(), 0, old.state.describe(), amendable=())
-    hub.join(hello)
-    with pytest.raises(RequestError, match=r"0\.4\.0 or newer on island 2"):
-        request(hub, {LR_SCALE: 0.5})
-    asked = [{"1": {LR_SCALE: [1.0, 0.5]}}, {}]
-    commit_with(hub, talkers, 0, asked=asked)
-    assert hub.run.amendments == () and "held back" in hub.run.requests.notice
-    hub.leave(old.member, "drain")
-    commit_with(hub, talkers, 1, asked=asked)
-    assert fates(hub) == ["adopted"]
-    with pytest.raises(RequestError, match=r"optimizer\.lr_scale; upgrade .* on this island"):
-        hub.join(replace(hello, member=Talker(hub, 2, "b").member))
 
 
 def test_pending_requests_are_bounded(monkeypatch):

@@ -1,12 +1,16 @@
-"""The hub's messages keep the JSON that released islands and hubs exchange."""
+"""The hub's messages keep their JSON. A change needs a new protocol number."""
 
 import json
 
+import msgspec
 import pytest
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.net import hub_protocol as p
+from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.schema import convert
 
+RECEIPTS = Receipts(0, ())
 OFFER = {"settled": True, "key": "k", "state": {}, "tensors": ["anchor.0"], "step": 3, "present": [0]}
 
 
@@ -15,8 +19,9 @@ OFFER = {"settled": True, "key": "k", "state": {}, "tensors": ["anchor.0"], "ste
     [
         (
             p.Join({}, 1, {}),
-            {"terms": {}, "step": 1, "state": {}, "overdue": False, "amend": False}
-            | {"follows_rollbacks": False, "rejoins": False, "record_bytes": 0, "amendable": []},
+            {"spec": {}, "step": 1, "state": {}, "overdue": False, "amend": False}
+            | {"rejoins": False, "record_bytes": 0, "defaults": {"values": {}, "source": 0}}
+            | {"protocol": 1, "version": __version__},
         ),
         (p.Admit(2), {"slot": 2}),
         (p.Admit(2, True), {"slot": 2, "warming": True}),
@@ -27,9 +32,12 @@ OFFER = {"settled": True, "key": "k", "state": {}, "tensors": ["anchor.0"], "ste
         (p.PollLog("a"), {"from": "a"}),
         (p.PollLog("a", "b"), {"from": "a", "to": "b"}),
         (p.Wait("x", present=1), {"status": "wait", "why": "x", "founders": 1}),
-        (p.Wait("x", uploaded=0), {"status": "wait", "why": "x", "uploaded": 0}),
+        (p.Wait("x", awaited=p.Awaited.STATE), {"status": "wait", "why": "x", "awaited": "state"}),
         (p.SendState({"anchor.0": [(0, 8)]}), {"status": "upload", "missing": {"anchor.0": [[0, 8]]}}),
-        (p.StateOffer(**OFFER), OFFER),
+        (
+            p.StateOffer(**OFFER, receipts=RECEIPTS),
+            OFFER | {"receipts": msgspec.json.decode(msgspec.json.encode(RECEIPTS))},
+        ),
         (p.Admitted(3, [0]), {"step": 3, "present": [0], "late": False}),
         (p.Alive(True), {"member": True, "settling": False}),
         (p.Pending("merge", [], []), {"status": "open", "phase": "merge", "islands": [], "missing": []}),
@@ -39,12 +47,6 @@ OFFER = {"settled": True, "key": "k", "state": {}, "tensors": ["anchor.0"], "ste
 def test_a_body_keeps_its_json_and_ignores_unknown_fields(body, data):
     assert json.loads(json.dumps(body.to_json())) == data
     assert type(body).from_json(data | {"newer": 1}) == body
-
-
-def test_fields_that_earlier_versions_omit_have_defaults():
-    assert p.Heartbeat.from_json({"step": 1, "slot": 2, "idle_s": 0}).step_s == 0
-    assert p.Admitted.from_json({"step": 3, "present": []}).late is False
-    assert p.Alive.from_json({"member": True}).settling is False
 
 
 def test_the_status_selects_the_reply():

@@ -159,11 +159,8 @@ def test_a_hub_finds_the_buffers_in_the_spec():
 def test_not_even_an_amendment_changes_the_rule_of_a_run():
     run = spec_of(STEPPED)
     island = spec_of(AVERAGED)
-    with pytest.raises(
-        RequestError, match=r'has begun without averaging .* set island\.buffers = "outer_step"$'
-    ):
+    with pytest.raises(RequestError, match=r'island\.buffers = "outer_step".* cannot be changed in a run'):
         island.require_change_of(run, run.disagreement(island), amend=True)
-    assert buffers.FOLLOW not in island.disagreement(run)
 
 
 def test_islands_must_average_the_same_tensors():

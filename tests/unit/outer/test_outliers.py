@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchtitan_diloco.outer.norms import square_norm
-from torchtitan_diloco.outer.outcome import IDLE, SlotResult
+from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.outliers import DeltaReport, find_outliers
 from torchtitan_diloco.outer.quorum import Header, select_participants, settled
 
@@ -117,10 +117,6 @@ def test_beside_a_released_island_only_a_hub_rejects():
     among_peers = select_participants(headers)
     assert (among_peers.contributors, [*among_peers.outliers]) == ((0, 1, 2), [2])
     assert select_participants(headers, central=True).contributors == (0, 1)
-
-
-def test_other_reasons_name_no_outlier():
-    assert SlotResult(0, "failed", reason=IDLE).outliers == {}
 
 
 def test_a_report_survives_json():

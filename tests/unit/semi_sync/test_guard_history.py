@@ -73,14 +73,6 @@ def test_a_rollback_keeps_only_a_history_whose_scale_predates_it(norms, first_sl
 
 
 @pytest.mark.parametrize(
-    "mode, guarded, alerts", [("reject", False, 1), ("reject", True, 0), ("off", False, 0)]
-)
-def test_a_hub_without_the_guard_raises_an_alert(mode, guarded, alerts):
-    DeltaGuard(GuardConfig(mode=mode), trace := Recorder(), 1).check_support(guarded)
-    assert len(trace.events) == alerts
-
-
-@pytest.mark.parametrize(
     "judges_loss, between, exits", [(True, 3, True), (True, 4, False), (False, 31, True), (False, 32, False)]
 )
 def test_rejections_add_up_unless_the_island_contributes_in_between(judges_loss, between, exits):

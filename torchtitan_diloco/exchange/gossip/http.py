@@ -14,6 +14,7 @@ from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM
+from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, key_of
 from torchtitan_diloco.net.rate_limit import TokenBucket
@@ -95,7 +96,10 @@ class HttpMailbox(Mailbox):
             self._turns = {int(i): int(turn) for i, turn in dict(reply).get("turns", {}).items()}
             self._on_reply({one["island"]: Status.from_json(one) for one in reply["islands"]})
         except RequestError as error:
-            self._rejection = HubRefusal(f"transport.urls: the hub does not relay for this island: {error}")
+            mismatch = Problem.of(error).mismatch(here=f"island {status.island}", there="the hub")
+            self._rejection = mismatch or HubRefusal(
+                f"transport.urls: the hub does not relay for this island: {error}"
+            )
         except (Unreachable, ValueError, KeyError, TypeError) as error:
             self._last_error = str(error)
 

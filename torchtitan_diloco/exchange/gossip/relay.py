@@ -12,8 +12,9 @@ from torchtitan_diloco.exchange.gossip.http import HttpMailbox
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.http_client import CHECKSUM
+from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
 from torchtitan_diloco.net.inbox import PROGRESS_FILE, Status
-from torchtitan_diloco.net.inbox_routes import MESSAGE, key_of
+from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, key_of
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.runtime import threading, time
 
@@ -92,6 +93,10 @@ class RelayMailbox(HttpMailbox):
         self._link.close()
 
     def _request(self, island: int, method: str, path: str, **arguments: Any) -> httpx.Response:
+        if (
+            path == STATUS
+        ):  # a hub without a protocol number rejects this form, so its islands never see this one
+            arguments["json"] = THIS_RELEASE.to_json() | {"status": arguments["json"]}
         return self._link.request(method, path, **arguments)
 
     def _on_reply(self, statuses: dict[int, Status]) -> None:

@@ -95,7 +95,6 @@ class EarlyDownload:
             with closing(HubLink(*self._link_arguments)) as link:
                 self._download(link, saved)
         except (Unreachable, RequestError, Resumable, UserError, ValueError) as error:
-            # A hub of an earlier release ends it too, by answering that it has no such route.
             logger.debug("the early download ends: %s", error)
 
     def _report(self, error: BaseException) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, get_args
 from urllib.parse import urlsplit
 
 import httpx
@@ -31,6 +31,8 @@ from torchtitan_diloco.net.http_client import (
     make_client,
     route_to,
 )
+from torchtitan_diloco.net.hub_protocol import Problem
+from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import client_context, distrust
@@ -216,7 +218,7 @@ class HubLink:
     def _send(self, client: ClientPool, method: str, path: str, **arguments: Any) -> httpx.Response:
         """Send a request to the current address, and to the others if another server has taken that one over."""
         first = self._at
-        rejections: list[tuple[Kind, str]] = []
+        rejections: list[Problem] = []
         addresses = len(self._urls) if path.startswith("/") else 1  # a worker has only one
         for at in range(first, first + addresses):
             try:
@@ -225,12 +227,11 @@ class HubLink:
                 if not rejections:
                     raise
             except RequestError as error:
-                may_be_another_server = error.kind in ("untrusted", "forbidden") or error.is_other_run
-                if not may_be_another_server:
+                if not _may_be_another_server(rejection := Problem.of(error)):
                     raise
-                rejections.append((error.kind, str(error)))
+                rejections.append(rejection)
         # A trusted hub's reason says more than another server's certificate.
-        raise RequestError(*min(rejections, key=lambda rejection: rejection[0] == "untrusted"))
+        raise min(rejections, key=lambda rejection: rejection.kind == "untrusted").as_error()
 
     def _send_to(
         self, at: int, client: ClientPool, method: str, path: str, **arguments: Any
@@ -277,10 +278,10 @@ class HubLink:
                 raise Unreachable(f"{url} has refused the previous token; trying the new one")
         # Not the exception itself: in a local variable it would form a reference cycle that holds the chunk.
         refusal = None if response.is_success else self._parse_error(url + path, response)
-        if refusal is not None and refusal[0] in ("refused", "forbidden"):
+        if refusal is not None and (refusal.kind == "refused" or _may_be_another_server(refusal)):
             self._leave(at)
             # The response may be from another run's hub, whose incarnation numbers are not comparable.
-            raise RequestError(*refusal)
+            raise refusal.as_error()
         if int(epoch) < self._epoch:
             self._leave(at)
             raise Unreachable(
@@ -290,20 +291,18 @@ class HubLink:
             self._epoch = max(self._epoch, int(epoch))
             self._is_lost = False
         if refusal is not None:
-            raise RequestError(*refusal)
+            raise refusal.as_error()
 
     @staticmethod
-    def _parse_error(url: str, response: httpx.Response) -> tuple[Kind, str]:
+    def _parse_error(url: str, response: httpx.Response) -> Problem:
         """Parse the hub's error response. Raises Unreachable if the request is retryable."""
         try:
-            answer = response.json()
-            kind = answer["kind"]
-            reason = str(answer["error"])
-        except (ValueError, KeyError, TypeError):
+            problem = Problem.from_json(response.json())
+        except ValueError:
             raise Unreachable(f"{url} answers {response.status_code}") from None
-        if kind not in ("malformed", "stranger", "refused", "gone", "forbidden", "unseated", "rolled_back"):
-            raise Unreachable(f"{url}: {reason}")
-        return kind, reason
+        if problem.kind == "busy" or problem.kind not in get_args(Kind):
+            raise Unreachable(f"{url}: {problem.error}")
+        return problem
 
     def _leave(self, at: int) -> None:
         """Fail over to the next address, once however many connections failed."""
@@ -311,6 +310,11 @@ class HubLink:
             self._is_lost = True
             if self._at == at:
                 self._at += 1
+
+
+def _may_be_another_server(refusal: Problem) -> bool:
+    """Whether another of the configured addresses may lead to the run's hub."""
+    return refusal.kind in ("untrusted", "forbidden", "other_run") or refusal.protocol != PROTOCOL
 
 
 _links: dict[str, HubLink] = {}  # of a gateway other than rank 0

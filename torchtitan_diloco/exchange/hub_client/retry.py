@@ -7,8 +7,9 @@ For an island that was accepted earlier the hub must have changed, so the island
 import logging
 from collections.abc import Callable
 
-from torchtitan_diloco.errors import HubRefusal, HubUnavailable, UserError
+from torchtitan_diloco.errors import HubRefusal, HubUnavailable, OtherDefaults, UserError
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.runtime import time
 
 logger = logging.getLogger(__name__)
@@ -50,14 +51,19 @@ class RetryPolicy:
         """
         if refusal.kind in ("stranger", "gone", "busy"):
             return str(refusal)
-        sentence = self._sentence(refusal)
+        if refusal.defaults is not None:
+            raise OtherDefaults(refusal.defaults) from refusal
+        mismatch = Problem.of(refusal).mismatch(here=f"island {self._island}", there="the hub")
+        if mismatch and not member:
+            raise mismatch from refusal
+        sentence = str(mismatch or self._sentence(refusal))
         # An evicted or replaced incarnation is never accepted again, so even a member does not wait.
         if refusal.kind == "unseated":
             raise UserError(sentence) from refusal
         if not member:
             raise HubRefusal(sentence) from refusal
         advice = REVOKED if refusal.kind == "forbidden" else "; restart the hub with its previous settings"
-        self._last_rejection = f"{sentence}. The hub accepted this island earlier{advice}"
+        self._last_rejection = f"{sentence}. The hub accepted this island earlier{'' if mismatch else advice}"
         if self._since is None:
             self._since = self._now()
             logger.warning(
@@ -89,7 +95,7 @@ class RetryPolicy:
                 f"in: {refusal}; give the file with the token that hub.tokens has for island-{self._island}"
             )
         sentence = f"the hub refuses island {self._island}: {refusal}"
-        if not refusal.is_other_run:
+        if refusal.kind != "other_run":
             return sentence
         return (
             f"{sentence}; give the islands and their hub the same job.name. A hub that `run` has started accepts "

@@ -35,7 +35,6 @@ from torchtitan_diloco.net.hub_protocol import (
     Wait,
 )
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.outer.amendments import NEWER
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.schema import convert
@@ -118,12 +117,21 @@ class Session:
     def leave(self, reason: str, submissions: list[int]) -> None:
         """Close the connection. The hub keeps the ``submissions`` for later slots."""
         # Close before the hub is told, or a thread whose request it then refuses would rejoin.
-        self._connection.closed.set()
-        self._heartbeat_due.set()
+        self._close()
         if (link := self._connection.link) is not None:
             body = Leave(reason, submissions).to_json()
             notify_leave(lambda: self._connection.ask("POST", "/leave", body), f"the hub at {link.url}")
             link.close()
+
+    def abandon(self) -> None:
+        """Close the connection without telling the hub, so that this incarnation can join again through a spool."""
+        self._close()
+        if (link := self._connection.link) is not None:
+            link.close()
+
+    def _close(self) -> None:
+        self._connection.closed.set()
+        self._heartbeat_due.set()
 
     def hold(self, state: OuterState) -> None:
         """Publish the state that heartbeats describe, and that a rejoin offers to a hub which has lost it."""
@@ -194,10 +202,9 @@ class Session:
                 state.describe(),
                 overdue=self._overdue,
                 amend=self._amend,
-                follows_rollbacks=True,
                 rejoins=self.admitted,
                 record_bytes=len(self._record),
-                amendable=tuple(NEWER),
+                defaults=self._hello.defaults.as_begun() if self.admitted else self._hello.defaults,
             )
             reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
             self._last_response = time.monotonic()

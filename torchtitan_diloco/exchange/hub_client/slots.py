@@ -26,7 +26,7 @@ from torchtitan_diloco.net.hub_protocol import (
     Withdrawn,
 )
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.outcome import SlotResult
+from torchtitan_diloco.outer.outcome import Cause, SlotResult
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterStep
@@ -246,7 +246,7 @@ class SlotExchange:
         if data["status"] in ("committed", "failed"):
             place = data.pop("at", "")
             return Finalized(SlotRecord.from_json(data), place)
-        reply: SlotReply = convert(data, SlotReply)
+        reply: SlotReply = convert(data, SlotReply, str_keys=True)
         return reply
 
     def _would_overtake(self, offer: Offer) -> bool:
@@ -267,13 +267,15 @@ class SlotExchange:
         if isinstance(reply, Behind):
             return Outcome(slot, "behind", reason=reply.reason)
         if isinstance(reply, Consumed):
+            cause = Cause.of_outliers(reply.outliers)
             return Outcome(
-                reply.slot, "committed", reply.participants, reason=reply.reason, discount=reply.discount
+                reply.slot, "committed", reply.participants, discount=reply.discount, **cause._asdict()
             )
         assert offer.outer_step is not None
         record, place = reply
         if record.status == "failed":
-            return Outcome(slot, "failed", reason=record.reason, present=record.present)
+            cause = Cause(record.reason, record.failure, record.outliers)
+            return Outcome(slot, "failed", present=record.present, **cause._asdict())
         # The buffer stays with the offer, so that a retry resumes the download.
         if offer.merged is None:
             into = self._session.published.storage.new_payload(offer.header.fragment, slot, record.nbytes)
@@ -317,6 +319,4 @@ class SlotExchange:
 
 def _has_lost(hub: StateOffer, number: int, slot: int) -> bool:
     """Whether the hub's history lacks the ``slot`` that consumed a submission. In doubt, a resend could merge it twice."""
-    if hub.receipts is None:
-        return bool(hub.state["slot"] <= slot)
     return hub.receipts.since <= slot and hub.receipts.find(number) is None

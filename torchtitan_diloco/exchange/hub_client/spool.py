@@ -140,9 +140,9 @@ class SpoolLink:
         self._results: dict[int, Message] = {}
         self._log: Message | None = None  # the latest part of the result log
         self._read: set[str] = set()
-        self._sequence = 0
+        self._sequence = max((name.sequence for name in earlier if name.member == member), default=0)
         self._joined_as = -1  # sequence of the last join; notes about earlier requests are ignored
-        self._why = ""
+        self._noted_wait = Wait("")
         self._stranger = ""
         self._awaited: list[int] = []  # the islands that the hub is waiting for, as of its latest note
         self._awaited_until = float("-inf")
@@ -282,10 +282,10 @@ class SpoolLink:
 
     def _join_wait(self) -> Wait:
         """Return the wait that the hub's latest note describes."""
-        noted = Wait(self._why)
+        noted = self._noted_wait
         # No timeout of the island ends a wait for another's state, so a dead mirror must not prolong that wait.
         is_outdated = noted.awaited is Awaited.STATE and time.monotonic() > self._awaited_until
-        if is_outdated or not self._why:
+        if is_outdated or not noted.why:
             return Wait("the hub's answer, by way of the spool")
         return noted
 
@@ -535,7 +535,9 @@ class SpoolLink:
                 raise Unreachable("the hub has refused the previous token; trying the new one")
             if problem.kind == "stranger" and sequence > self._joined_as:
                 self._stranger = str(problem.error)
-            raise RequestError(problem.kind, str(problem.error))
+            if problem.kind == "other_defaults":
+                self._note()  # the next link of this incarnation numbers its messages after this file
+            raise problem.as_error()
         return dict(message.body["reply"])
 
     def _reload_key(self) -> None:
@@ -595,7 +597,7 @@ class SpoolLink:
             for request in self._requests.values():
                 if name is not None and (name.member, name.sequence) == (self._member, request.sequence):
                     request.lost = request.sent
-        self._why = note.why
+        self._noted_wait = Wait(note.why, awaited=note.holdup)
         self._awaited = note.awaited
         self._fastest = note.fastest
         self._awaited_until = time.monotonic() + AWAITED_S
@@ -655,7 +657,7 @@ class SpoolTransport(HubTransport):
 
     notes_s = NOTES_S
     withdraw_s = 10.0  # a working mirror takes a few seconds each way
-    offline_timeout_s = 0.0  # a hub before 0.5.0 writes to a spool only when it has news
+    offline_timeout_s = 0.0  # only the user knows how long the site's mirror may pause
     can_return = False  # the hub takes later files of an incarnation that has left for replays
     passes = 1  # the island learns of newer commits with its first slot
 

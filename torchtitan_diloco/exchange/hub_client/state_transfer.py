@@ -4,7 +4,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.hub_client.catch_up import LogReader, Replayed
 from torchtitan_diloco.exchange.hub_client.connection import Connection
@@ -14,7 +13,6 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.hub_protocol import Admitted, Leave, PollLog, StateOffer
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
-from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
 
@@ -53,8 +51,6 @@ class StateTransfer:
         self.log.may_skip = passes > 1  # a spool has delivered the results before they are read
         self.replayed: list[Replayed] = []
         self._replayed_bytes = 0  # not reported yet
-        self._is_elastic = False
-        self.amendable: tuple[str, ...] = ()  # see ``StateOffer``
 
     def continue_download(self, offer: StateOffer, downloader: StateDownloader) -> None:
         """Have ``join`` finish a download that began before the handshake, if the hub's log leads on from that state.
@@ -69,7 +65,6 @@ class StateTransfer:
     def join(self, hello: Hello, state: OuterState) -> Joined:
         """Catch up with the run, and have the island admitted."""
         self._clock = hello.clock
-        self._is_elastic = hello.settings.get(SETTING) == ELASTIC
         retry = self._session.retry
         deadline = self._connection.deadline()
         download = partial(self._download, state, joining=True)
@@ -125,12 +120,6 @@ class StateTransfer:
         is_resumed = self._offered is not None
         offered = self._offered or StateOffer.from_json(self._connection.ask("GET", "/state"))
         self._offered = None
-        self.amendable = offered.amendable
-        if self._is_elastic and not offered.leases:
-            raise UserError(
-                f'{SETTING} = "{ELASTIC}": the hub at {self._connection.url} runs a version without elastic data; '
-                "upgrade torchtitan-diloco on the hub"
-            )
 
         def get(name: str, into: Upload) -> None:
             self._connection.get(offered.path_of(name), into)
@@ -153,9 +142,7 @@ class StateTransfer:
         self._publish(state)
         heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
         heals = (heal,) if received else ()
-        joined = Joined(
-            offered.step, heals, tuple(offered.present), receipts=offered.receipts, guarded=offered.guard
-        )
+        joined = Joined(offered.step, heals, tuple(offered.present), receipts=offered.receipts)
         return DownloadedState(joined, offered.settled, state_key(offered.state), offered.state["slot"])
 
     def _replay(self, state: OuterState, target: str, joining: bool) -> int:

@@ -9,7 +9,7 @@ import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.config.timeouts import OFFLINE_S
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import OtherDefaults, UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
@@ -129,7 +129,11 @@ class HubTransport(DecoupledTransport):
         self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
         self._connection.open(self.connect(hello))
         early = self.early_download.hand_over(self._connection.pause) if self.early_download else None
-        self._session.join(hello, state)
+        try:
+            self._session.join(hello, state)
+        except OtherDefaults:
+            self._session.abandon()
+            raise
         if early:
             self._states.continue_download(*early)
         del early  # if the download is of no use, the next one needs its memory
@@ -198,9 +202,6 @@ class HubTransport(DecoupledTransport):
         """
         if reset := getattr(self._connection.link, "reset", None):
             reset()
-
-    def lacking(self, key: str) -> str:
-        return "" if key in self._states.amendable else "the hub"  # which checks the other islands
 
     @property
     def _outlasts_outages(self) -> bool:

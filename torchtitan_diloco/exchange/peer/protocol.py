@@ -21,8 +21,7 @@ from torchtitan_diloco.exchange.peer.messages import Announce, Answer, Ask, Conf
 from torchtitan_diloco.exchange.peer.transfer_plan import first_transfer, second_transfer
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
-from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA, NOT_FINITE
-from torchtitan_diloco.outer.outliers import describe_outliers
+from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA, NOT_FINITE, Cause
 from torchtitan_diloco.outer.quorum import Header, Member, select_participants, settled
 from torchtitan_diloco.outer.state import OuterStep
 
@@ -293,7 +292,7 @@ class SlotProtocol:
                 # This answer can overtake the last header of an empty slot.
                 heard = self.headers.get((offer.slot, message.epoch), {}).values()
                 empty = not offer.header.steps and not any(each.header.steps for each in heard)
-                return self._fail(offer, IDLE if empty else f"given up by island {sender.island}")
+                return self._fail(offer, IDLE if empty else Cause(f"given up by island {sender.island}"))
             return self._abort(offer, f"given up by island {sender.island}")
         if offer.epoch is None or message.epoch != offer.epoch.id:
             return []
@@ -380,7 +379,7 @@ class SlotProtocol:
             return self._finish(Outcome(offer.slot, "behind", reason="others hold a longer history"))
         if not participants.contributors:
             if participants.outliers:
-                return self._fail(offer, describe_outliers(participants.outliers))
+                return self._fail(offer, Cause.of_outliers(participants.outliers))
             finite = any(heard[m].header.finite for m in offer.epoch.members)
             is_idle = finite and not participants.skipped
             return self._fail(offer, IDLE if is_idle else NO_FINITE_DELTA)
@@ -420,9 +419,9 @@ class SlotProtocol:
             Outcome(offer.slot, "committed", advance=offer.advance, weights=offer.weights, **known)
         )
 
-    def _fail(self, offer: Offer, reason: str) -> list[Effect]:
+    def _fail(self, offer: Offer, cause: Cause) -> list[Effect]:
         self.failed.add(offer.slot)
-        return self._finish(Outcome(offer.slot, "failed", reason=reason))
+        return self._finish(Outcome(offer.slot, "failed", **cause._asdict()))
 
     def _finish(self, outcome: Outcome) -> list[Effect]:
         del self.offers[outcome.slot]
@@ -447,7 +446,7 @@ class SlotProtocol:
         gone = self._end(offer)
         lowest = self._coordinates(offer)
         if len(offer.broken) >= MAX_TRIES:
-            return [*gone, *self._fail(offer, f"{reason} ({len(offer.broken)} tries)")]
+            return [*gone, *self._fail(offer, Cause(f"{reason} ({len(offer.broken)} tries)"))]
         return [*gone, *self._announce(offer, asks=lowest)]
 
     def _broke(self, attempt: tuple[int, str]) -> None:

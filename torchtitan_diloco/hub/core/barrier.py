@@ -98,8 +98,8 @@ class BarrierRounds(RoundPolicy):
             # The others pay this timeout once, not at every slot.
             membership.skip_stragglers(missing)
         assert run.spec is not None
-        current, reason = slot.select(self._state.states[slot.fragment], run.spec.weight)
-        return SlotFailure(slot, current, reason) if reason else None
+        current, cause = slot.select(self._state.states[slot.fragment], run.spec.weight)
+        return SlotFailure(slot, current, cause) if cause else None
 
     def finalized(self, record: SlotRecord) -> None:
         self._withdrawn = {

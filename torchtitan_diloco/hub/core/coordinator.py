@@ -11,6 +11,7 @@ import torch
 from msgspec import UNSET
 
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.errors import OtherDefaults
 from torchtitan_diloco.hub.core.amendment_queue import fitted, require_values
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.barrier import BarrierRounds
@@ -31,9 +32,9 @@ from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import key_of_state
-from torchtitan_diloco.outer.amendment_requests import needs_upgrade
-from torchtitan_diloco.outer.amendments import NEWER, TOKENS, amended
-from torchtitan_diloco.outer.features import upgrade_message
+from torchtitan_diloco.outer.amendments import TOKENS, amended
+from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.outer.outcome import Cause
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import MissingPlugin
 from torchtitan_diloco.outer.state import OuterState
@@ -102,7 +103,7 @@ class Hub:
 
     def join(self, hello: Hello) -> dict[str, Any]:
         """Advance the join handshake and return a ``JoinReply``. Raises RequestError."""
-        self._require_amendable(hello)
+        self._check_defaults(hello)
         try:
             self._check_settings(hello)
         except MissingPlugin as error:  # at a worker
@@ -110,7 +111,9 @@ class Hub:
         entry = self.membership.take(hello.member)
         if isinstance(entry, str):
             return Wait(entry).to_json()
-        entry.amendable = hello.amendable
+        entry.defaults = hello.defaults
+        if self.run.state is None:
+            self.run.begin_with(_leading_defaults(self.membership.present()))
         entry.budget = hello.spec.settings.get(TOKENS) or 0
         try:
             reply = self.handshake.join(entry, hello, self.policy)
@@ -122,6 +125,23 @@ class Hub:
         if isinstance(reply, TakeState) and hello.member not in self.handshake.snapshots.early:
             return reply.to_json() | self.offer_state(hello.member)
         return reply.to_json()
+
+    def _check_defaults(self, hello: Hello) -> None:
+        """Raise RequestError if the joiner must take the run's defaults, and drop the islands that must take its own.
+
+        Those get the error at their next request, and their settings no longer stand against the joiner's.
+        """
+        others = [entry for entry in self.membership.present() if entry.member.island != hello.member.island]
+        if self.run.state is None:
+            defaults = _leading_defaults(others)
+        else:
+            assert self.run.spec is not None
+            defaults = RunDefaults(dict(self.run.spec.defaults)).as_begun()
+        if hello.defaults.yields_to(defaults):
+            raise RequestError("other_defaults", str(OtherDefaults(defaults)), defaults=defaults)
+        for entry in others:
+            if self.run.state is None and entry.defaults.yields_to(hello.defaults):
+                self.leave(entry.member, f"it must take the defaults of island {hello.member.island}")
 
     def _check_settings(self, hello: Hello) -> None:
         """Take the joiner's settings if it may change the run's. Raises RequestError if they differ and it may not."""
@@ -301,8 +321,6 @@ class Hub:
             require_values(entry.changes)
             if run.is_done:
                 raise ValueError(run_is_done(entry.changes))
-            if why := self._why_too_old(entry.changes):
-                raise ValueError(why)
             if run.spec is not None and run.state is not None:
                 latest = [each.members for _, each in sorted(run.records.items()) if each.members][-1:]
                 holds = [one for members in latest for one in members.values()]
@@ -312,39 +330,14 @@ class Hub:
             raise RequestError("malformed", str(error)) from None
 
     def _choose_amendments(self, slot: OpenSlot) -> None:
-        """Add the operator's requests to the islands', and hold back those that an older island would not apply."""
+        """Add the operator's requests to the islands'."""
         run = self.run
         assert run.spec is not None and slot.participants is not None
         asked = dict(slot.participants.asked)
         if run.requests:
             holds = [header.holds for header in slot.headers.values()]
             asked |= run.requests.due(run.spec, slot.slot, run.clock, run.amendments, holds)
-        for name, changes in list(asked.items()):
-            if why := self._why_too_old(changes):
-                run.requests.notify(f"an amendment is held back: {why}")
-                del asked[name]
         slot.participants = replace(slot.participants, asked=asked)
-
-    def _why_too_old(self, keys: Iterable[str]) -> str:
-        for key in NEWER.keys() & keys:
-            for entry in self.membership.present():
-                if key not in entry.amendable:
-                    return needs_upgrade(key, f"island {entry.member.island}")
-        return ""
-
-    def _require_amendable(self, hello: Hello) -> None:
-        """Raise RequestError if the run has, or is about to adopt, an amendment that the island would not apply."""
-        if lacking := NEWER.keys() - set(hello.amendable):
-            run = self.run
-            merging = [
-                slot.participants.asked for slot in run.open.values() if slot.merging and slot.participants
-            ]
-            in_use = amended(run.amendments).union(
-                *(each.changes for each in run.requests.pending(run.amendments)),
-                *(changes for asked in merging for changes in asked.values()),
-            )
-            if missing := [NEWER[key] for key in sorted(lacking & in_use)]:
-                raise RequestError("unseated", upgrade_message(missing, "on this island"))
 
     # ---- merging ---------------------------------------------------------------------------------------------------
 
@@ -367,9 +360,9 @@ class Hub:
             self.run.save()
         self._advance()
 
-    def fail(self, slot: OpenSlot, takers: tuple[int, ...], reason: str) -> None:
+    def fail(self, slot: OpenSlot, takers: tuple[int, ...], cause: Cause) -> None:
         """Finalize a slot without changing the anchor."""
-        self._finalized(self.run.fail(slot, takers, reason, self.handshake.expected_islands()))
+        self._finalized(self.run.fail(slot, takers, cause, self.handshake.expected_islands()))
         if self.run.is_done:
             self.run.save()
 
@@ -393,3 +386,9 @@ class Hub:
         joiners = [entry.slot for entry in self.membership.of(Phase.JOINING)]
         fetchers = {} if self.policy.schedules else next_slots  # decoupled islands read only the log
         self.run.release_results(fetchers, log_readers=[*next_slots.values(), *joiners])
+
+
+def _leading_defaults(entries: Iterable[MemberEntry]) -> RunDefaults:
+    """Return the defaults with the highest source among these islands'."""
+    known = [entry.defaults for entry in entries if entry.defaults.values]
+    return max(known, key=lambda defaults: defaults.source, default=RunDefaults())

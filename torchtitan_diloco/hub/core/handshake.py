@@ -12,21 +12,18 @@ from torchtitan_diloco.hub.core.state_transfer import PinnedSnapshots, StateUplo
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.net.hub_protocol import (
-    ISLANDS_PRESENT,
-    MAY_HOLD_STATE,
-    TO_UPLOAD,
     Admitted,
+    Awaited,
     JoinReply,
     SendState,
     StateOffer,
     TakeState,
     Wait,
 )
-from torchtitan_diloco.outer.amendments import NEWER
 from torchtitan_diloco.outer.lineage import require_one_beginning
 from torchtitan_diloco.outer.origin import AWAITED, origin_of
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.rollback import UPGRADE, generation_of
+from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.outer.state import OuterState, is_over, keeps_own
 from torchtitan_diloco.runtime import time
 
@@ -64,8 +61,6 @@ class Handshake:
         entry.step = hello.step
         entry.offered = False
         if generation_of(hello.state) < self._generation:
-            if not hello.follows_rollbacks:
-                raise RequestError("unseated", UPGRADE)
             # A rejoin in the background would keep the discarded weights. The error makes the island join again.
             if hello.rejoins:
                 self.require_generation(generation_of(hello.state))
@@ -171,7 +166,7 @@ class Handshake:
                 "an island that has the initial weights (checkpoint.initial_load_path)"
             )
         if first is not entry:
-            return self._wait_for_upload(f"island {first.member.island} {TO_UPLOAD} the run's state")
+            return Wait(f"island {first.member.island} to upload the run's state", awaited=Awaited.STATE)
         # Enough islands have come. If some die during the upload, its sender could report a timeout through a spool only
         # by cancelling the upload.
         entry.overdue = True
@@ -186,11 +181,8 @@ class Handshake:
         here = self._membership.alive(Phase.JOINING)
         islands = ", ".join(str(entry.member.island) for entry in here)
         goal = goal or f"{self._run.spec.islands} islands"
-        why = f"{goal}; {ISLANDS_PRESENT}: {islands}"
-        return Wait(why, present=len(here))
-
-    def _wait_for_upload(self, why: str) -> Wait:
-        return Wait(why, uploaded=self.uploads.received)
+        why = f"{goal}; islands present: {islands}"
+        return Wait(why, present=len(here), awaited=Awaited.FOUNDERS)
 
     def _start_together(self) -> None:
         """Make the joining islands initial members: the next slot waits for each of them, and none skips a step."""
@@ -219,11 +211,11 @@ class Handshake:
         if entry.member.island in holders:
             return self._adopt(entry)
         if holders:
-            return self._wait_for_upload(f"islands {holders} {TO_UPLOAD} their newer state")
+            return Wait(f"islands {holders} to upload their newer state", awaited=Awaited.STATE)
         if self._gathering and joining and self._bootstrap_source() is None:
             return self._wait_for_islands()
         if awaited := self._hub.recovery.awaits(self._run.state, entry.member.island):
-            return Wait(f"islands {awaited}, which {MAY_HOLD_STATE}")
+            return Wait(f"islands {awaited}, which may hold later state", awaited=Awaited.STATE)
         # Only now is it certain that no island will supply the commits that the hub's state lacks.
         self._run.forget_lost_slots()
         if self._gathering:
@@ -281,9 +273,6 @@ class Handshake:
             present=self.expected_islands(),
             receipts=self._run.receipts_of(member.island),
             log=True,
-            leases=True,
-            guard=True,
-            amendable=tuple(NEWER),
         )
 
     @property

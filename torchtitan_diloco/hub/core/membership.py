@@ -9,6 +9,7 @@ from typing import Any, Literal
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import generation_of
@@ -90,7 +91,7 @@ class MemberEntry:
         limit: The step beyond which it does not advance the run, while its work may yet be dropped.
         merged: The fragments that have merged its work since that limit was set.
         has_work: Whether it has trained or restored progress, which a run's last slots wait for.
-        amendable: See ``Hello``.
+        defaults: Those with which it has read its file.
         budget: The token budget in its file, or 0.
         silence_limit_s: See ``Membership.is_alive``.
     """
@@ -117,7 +118,7 @@ class MemberEntry:
     limit: int | None = None
     merged: set[int] = field(default_factory=set)
     has_work: bool = False
-    amendable: tuple[str, ...] = ()
+    defaults: RunDefaults = field(default_factory=RunDefaults)
     silence_limit_s: float = math.inf
     flows: dict[Direction, Flow] = field(default_factory=lambda: {"upload": Flow(), "download": Flow()})
     budget: int = 0

@@ -12,6 +12,7 @@ from torchtitan_diloco.hub.core.slot import OpenSlot
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.outcome import Cause
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
 
@@ -32,7 +33,7 @@ class SlotFailure(NamedTuple):
 
     slot: OpenSlot
     takers: tuple[int, ...]
-    reason: str
+    cause: Cause
 
 
 class RoundPolicy(ABC):

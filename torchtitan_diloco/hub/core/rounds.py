@@ -24,8 +24,7 @@ from torchtitan_diloco.net.hub_protocol import Announcement, Consumed, Pending, 
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.leases import Leases
 from torchtitan_diloco.outer.lineage import MARK
-from torchtitan_diloco.outer.outcome import IDLE
-from torchtitan_diloco.outer.outliers import describe_outliers
+from torchtitan_diloco.outer.outcome import IDLE, Cause
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, contested_claims
 
 Script = Mapping[int, Collection[int]]
@@ -133,12 +132,11 @@ class QuorumRounds(RoundPolicy):
             awaited = self._awaited if found.complete and member.island not in self._awaited else []
             return Pending("quorum", awaited, found.upload.missing() if found.upload else []).to_json()
         if record := self._run.receipts.consumer(member.island, number):
-            reason = describe_outliers(record.outliers)
             return Consumed(
-                record.slot, record.participants, reason, record.discount_of(member.island)
+                record.slot, record.participants, record.outliers, record.discount_of(member.island)
             ).to_json()
         if (presumed := self._presumed.get((member.island, number))) is not None:
-            return Consumed(presumed, (member.island,), "").to_json()
+            return Consumed(presumed, (member.island,)).to_json()
         if any(slot.numbers.get(member.island) == number for slot in self._run.open.values()):
             return Pending("merge", [], []).to_json()
         return Unknown().to_json()
@@ -459,10 +457,15 @@ class QuorumRounds(RoundPolicy):
         if slot.factors:
             return None
         worked = any(header.steps for header in headers.values())
-        reason = describe_outliers(found) or "every delta is too stale or not finite"
-        if contested and not found:
-            reason = f"islands {contested} have read samples that are leased to others"
-        return SlotFailure(slot, dropped, reason if worked else IDLE)
+        if not worked:
+            cause = IDLE
+        elif found:
+            cause = Cause.of_outliers(found)
+        elif contested:
+            cause = Cause(f"islands {contested} have read samples that are leased to others")
+        else:
+            cause = Cause("every delta is too stale or not finite")
+        return SlotFailure(slot, dropped, cause)
 
     def _without_settled_samples(self, header: Header) -> Header:
         """Remove the read positions that slots of other fragments have passed since the header was written."""

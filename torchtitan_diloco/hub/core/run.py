@@ -21,9 +21,10 @@ from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.budget import highest_budget
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.identity import as_settings, identity_in
 from torchtitan_diloco.outer.lineage import have_diverged
-from torchtitan_diloco.outer.outcome import NOT_FINITE
+from torchtitan_diloco.outer.outcome import NOT_FINITE, Cause
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
@@ -133,8 +134,9 @@ class HubRun:
 
     def amend(self, spec: RunSpec, state: OuterState) -> None:
         """Continue a stopped run under another spec."""
+        assert self.spec is not None
         residuals = self._merger.residuals()
-        self.configure(spec)
+        self.configure(replace(spec, defaults=self.spec.defaults))
         with suppress(ValueError):  # residuals of a different codec are discarded
             self._merger.restore(residuals)
         self.state = state
@@ -161,6 +163,11 @@ class HubRun:
             self.spec = replace(self.spec, settings={**self.spec.settings, TOKENS: tokens})
             if self.is_done:
                 self.save()
+
+    def begin_with(self, defaults: RunDefaults) -> None:
+        """Set the defaults that the run keeps once it has a state."""
+        assert self.spec is not None and self.state is None
+        self.spec = replace(self.spec, defaults=defaults.values)
 
     def offer_identity(self, spec: RunSpec) -> None:
         """Take the model's identity from a joining island if the run has none, as after an upgrade."""
@@ -274,11 +281,11 @@ class HubRun:
         return self._finalize(slot.committed(job, present), expected, job.advance)
 
     def fail(
-        self, slot: OpenSlot, takers: tuple[int, ...], reason: str, expected: Sequence[int]
+        self, slot: OpenSlot, takers: tuple[int, ...], cause: Cause, expected: Sequence[int]
     ) -> SlotRecord:
         """Finalize a slot without changing the anchor."""
         record = SlotRecord(
-            slot.slot, "failed", takers=takers, reason=reason, numbers=slot.numbers, norms=slot.norms()
+            slot.slot, "failed", takers=takers, numbers=slot.numbers, norms=slot.norms(), **cause._asdict()
         )
         return self._finalize(record, expected, None)
 

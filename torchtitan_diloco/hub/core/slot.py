@@ -11,8 +11,7 @@ from torchtitan_diloco.net.hub_protocol import Pending, Unknown
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
-from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA
-from torchtitan_diloco.outer.outliers import describe_outliers
+from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA, Cause
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, select_participants, settled
 from torchtitan_diloco.outer.shares import Weight, weights
 from torchtitan_diloco.outer.state import FragmentState, OuterStepResult
@@ -78,10 +77,10 @@ class OpenSlot:
         self.uploads.pop(member, None)
         self.participants = None
 
-    def select(self, held: FragmentState, weight: Weight) -> tuple[tuple[int, ...], str]:
+    def select(self, held: FragmentState, weight: Weight) -> tuple[tuple[int, ...], Cause | None]:
         """Select participants among the islands whose delta is based on ``held``.
 
-        Returns those islands and a failure reason, which is empty if the slot can proceed.
+        Returns those islands and the cause of the failure, if the slot cannot proceed.
         """
         headers = self.by_island()
         self.moved = (0.0, None)  # the wait for payloads begins
@@ -92,17 +91,17 @@ class OpenSlot:
         contributors = self.participants.contributors if self.participants else ()
         takers = tuple(sorted(current))
         if can_be_weighed([current[i] for i in contributors], weight):
-            return takers, ""
+            return takers, None
         return takers, self._why_nothing_to_merge(current)
 
-    def _why_nothing_to_merge(self, current: dict[int, Header]) -> str:
+    def _why_nothing_to_merge(self, current: dict[int, Header]) -> Cause:
         participants = self.participants
         if participants is None:
-            return "no island holds the run's anchor"
+            return Cause("no island holds the run's anchor")
         if participants.contributors:
-            return "the contributors have no tokens from which to compute merge weights"
+            return Cause("the contributors have no tokens from which to compute merge weights")
         if participants.outliers:
-            return describe_outliers(participants.outliers)
+            return Cause.of_outliers(participants.outliers)
         if not participants.skipped and any(header.finite for header in current.values()):
             return IDLE
         return NO_FINITE_DELTA

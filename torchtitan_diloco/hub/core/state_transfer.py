@@ -226,11 +226,5 @@ class StateUploads:
         anchors = (u for name, u in self._coming.get(member, {}).items() if name.startswith("anchor."))
         return [upload for upload in anchors if upload.complete and upload not in self.digests]
 
-    @property
-    def received(self) -> int:
-        """Bytes that have arrived of the states being uploaded."""
-        uploads = [upload for coming in self._coming.values() for upload in coming.values()]
-        return sum(upload.arrived_bytes for upload in uploads)
-
     def drop(self, member: Member) -> None:
         self._coming.pop(member, None)

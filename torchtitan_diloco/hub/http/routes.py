@@ -29,7 +29,7 @@ from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, SPOOL, 
 from torchtitan_diloco.hub.http.status import status_of
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.net.errors import OTHER_RUN, Busy, Kind, RequestError
+from torchtitan_diloco.net.errors import Busy, Kind, RequestError
 from torchtitan_diloco.net.http_body import (
     body_of,
     chunk_of,
@@ -41,9 +41,18 @@ from torchtitan_diloco.net.http_body import (
 )
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header
 from torchtitan_diloco.net.hub_messages import Hello
-from torchtitan_diloco.net.hub_protocol import Admit, Heartbeat, Leave, PollLog, PollRounds
+from torchtitan_diloco.net.hub_protocol import (
+    THIS_RELEASE,
+    Admit,
+    Heartbeat,
+    Leave,
+    PollLog,
+    PollRounds,
+    Release,
+)
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.inbox_routes import InboxRoutes
+from torchtitan_diloco.net.protocol import UNNUMBERED
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message, whole
 from torchtitan_diloco.outer.quorum import Header, Member
@@ -54,11 +63,12 @@ logger = logging.getLogger(__name__)
 
 STATUS: dict[Kind, int] = {
     "malformed": 400, "stranger": 401, "forbidden": 403, "refused": 409, "unseated": 409, "gone": 410, "busy": 429,
-    "rolled_back": 409,
+    "rolled_back": 409, "other_run": 409, "other_release": 409, "other_defaults": 409,
 }  # fmt: skip
 MESSAGE_LIMIT = 4 << 20  # bytes; a header names every stream that the island has read
 LONGEST_POLL_S = 20.0  # proxies cut connections that are silent for longer
 TICK_S = 0.25
+UPGRADE_RETRY_S = 60.0
 SLOW_DISK_S = 5.0  # a merge that waits this long for the disk is reported
 
 _readers = ThreadPoolExecutor(
@@ -117,7 +127,7 @@ class Service:
             ("POST", "/rounds", self._rounds),
             ("POST", "/log", self._log),
             ("GET", "/log/{key}", self._logged_result),
-            *(InboxRoutes(relay).routes() if relay else ()),
+            *(InboxRoutes(relay, unwrap=self._relayed_status).routes() if relay else ()),
         ]
         others = [
             ("GET", "/status", self._status, READERS),
@@ -169,14 +179,14 @@ class Service:
         try:
             self.access.check(who, headers.get(ISLAND), headers.get("authorization"), peer)
             if who is ISLANDS and headers.get(RUN) != as_header(self._run_id):
-                raise RequestError("refused", f"{OTHER_RUN} {self._run_id}")
+                raise RequestError("other_run", f"this hub serves run {self._run_id}")
             response = await handler(request)
             if handler not in self._immediate:
                 await self.hub.run.store.writes.flushed()
         except RequestError as error:
-            if error.kind in ("refused", "unseated"):  # raised only after authentication
+            if error.kind in ("refused", "unseated", "other_run"):  # raised only after authentication
                 self._warn_once(f"island {request.headers.get(ISLAND)} is refused: {error}")
-            response = problem(str(error), error.kind, STATUS[error.kind])
+            response = problem(str(error), error.kind, STATUS[error.kind], defaults=error.defaults)
             if isinstance(error, Busy):
                 response.headers["retry-after"] = str(math.ceil(error.retry_s))
         except asyncio.CancelledError:  # shutdown while waiting for a hung worker
@@ -273,17 +283,42 @@ class Service:
     # ---- membership ------------------------------------------------------------------------------------------------
 
     async def _terms(self, request: Request) -> Response:
+        protocol = query(request, "protocol") if "protocol" in request.query_params else UNNUMBERED
+        release = Release(protocol, request.query_params.get("version", "")[:100])
+        if error := release.mismatch(here="the hub", there=f"island {request.headers.get(ISLAND)}"):
+            raise RequestError("other_release", str(error))
         run = self.hub.run
         if run.spec is None or run.state is None:
-            return JSONResponse({})
+            return JSONResponse(THIS_RELEASE.to_json())
         requests = msgspec.to_builtins(run.requests.pending(run.amendments))
-        return JSONResponse(
-            {"terms": run.spec.to_json(), "state": run.state.describe(), "requests": requests}
-        )
+        reply = {"terms": run.spec.to_json(), "state": run.state.describe(), "requests": requests}
+        return JSONResponse(THIS_RELEASE.to_json() | reply)
+
+    def require_protocol(self, island: int, data: dict[str, Any]) -> None:
+        """Raise RequestError unless an island's message has this hub's protocol number."""
+        try:
+            release = Release.from_json(data)
+        except ValueError as error:
+            raise RequestError("malformed", f"invalid release: {error}") from None
+        if mismatch := release.mismatch(here="the hub", there=f"island {island}"):
+            self._warn_once(f"island {island} is refused: {mismatch}")
+            if (
+                release.protocol == UNNUMBERED
+            ):  # after any other kind, such an island may cancel its chain of jobs
+                raise Busy(str(mismatch), UPGRADE_RETRY_S)
+            raise RequestError("other_release", str(mismatch))
+
+    def _relayed_status(self, island: int, data: dict[str, Any]) -> Any:
+        self.require_protocol(island, data)
+        return data.get("status")
+
+    def _hello(self, member: Member, data: dict[str, Any]) -> Hello:
+        self.require_protocol(member.island, data)
+        return Hello.from_json(member, self._run_id, data)
 
     async def _join(self, request: Request) -> Response:
         member = member_of(request)
-        hello = await self._parse(request, partial(Hello.from_json, member, self._run_id), "join request")
+        hello = await self._parse(request, partial(self._hello, member), "join request")
         spec = hello.spec
         await self._hash_uploads(member)
         before = self.hub.run.spec if self.hub.run.state else spec

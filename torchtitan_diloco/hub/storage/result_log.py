@@ -175,7 +175,7 @@ class ResultLog:
         for parent in {path.stem for path in folder.glob(f"{KEY}.json")}:
             try:
                 data = json.loads(self._path(parent).read_bytes())
-                record = SlotRecord.from_json(data["record"])
+                record = SlotRecord.from_stored(data["record"])
                 found.append(LogEntry(parent, str(data["child"]), record, on_disk=True))
             except (OSError, ValueError, KeyError, TypeError):
                 self._unlink(parent)

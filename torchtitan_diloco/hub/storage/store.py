@@ -286,7 +286,7 @@ class FileStore(Store):
             tensors = {name: self._parts.read(name, entry) for name, entry in data["files"].items()}
             state.restore(data["state"], tensors, digest_of)
             residuals = {name: t for name, t in tensors.items() if name.startswith(RESIDUAL)}
-            records = {r.slot: r for r in map(SlotRecord.from_json, data["records"])}
+            records = {r.slot: r for r in map(SlotRecord.from_stored, data["records"])}
             if self._count < data["journal"]:
                 raise ValueError(
                     f"it expects {data['journal']} lines of journal.jsonl, whose end is missing ({self._count})"
@@ -310,7 +310,7 @@ class FileStore(Store):
         self._generation = self._published_generation = state.generation
         members = () if state.rollbacks else tuple(range(spec.islands))
         for line in lines:
-            record = SlotRecord.from_json(line["record"])
+            record = SlotRecord.from_stored(line["record"])
             members = tuple(line["members"])
             if is_needed(record.slot):
                 records[record.slot] = record

@@ -29,7 +29,6 @@ from torchtitan_diloco.hub.remote_tensor import (
     Handle,
     RemoteTensor,
     RemoteUpload,
-    place_of,
     remote_tensor,
 )
 from torchtitan_diloco.hub.storage.result_files import ResultFiles
@@ -48,10 +47,9 @@ from torchtitan_diloco.net.http_client import (
     direct_client,
 )
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
-from torchtitan_diloco.net.hub_protocol import Problem
+from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Problem, Release
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import distrust
-from torchtitan_diloco.outer.amendments import NEWER
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
@@ -63,8 +61,6 @@ LOST_S = 30.0  # timeout for an unreachable worker; an exited process is lost im
 REQUEST_S = 15.0  # longer than a worker's long poll
 RETRY_S = 0.2
 PING_S = 2.0
-RELEASED_OPS = ("merge", "load", "write", "remove", "keep")  # all that a worker of release 0.1 knows
-MILESTONE_OPS = ("pin", "keep_pinned")
 
 
 class WorkerLost(Resumable):
@@ -92,7 +88,6 @@ class Worker:
         self._syncs = 0
         self._last_reply = 0.0
         self._fault: WorkerLost | Fenced | None = None
-        self.has_log = self.has_milestones = self.has_relay = False
         self.plugins: list[str] = []
         self.lost_results: set[str] = set()
 
@@ -114,16 +109,17 @@ class Worker:
         return upload
 
     def begin(self, start: str) -> None:
-        """Claim the worker for this hub incarnation. Raises WorkerLost, Fenced, or UserError for wrong settings."""
+        """Claim the worker for this hub incarnation. Raises WorkerLost, Fenced, or UserError for a mismatch."""
         self._headers[START] = start
-        features = self._post("/worker/begin", {})
-        self.has_log, self.has_milestones = "log" in features, "milestones" in features
-        self.has_relay, self.plugins = "relay" in features, features.get("plugins", [])
+        response = self._send("POST", "/worker/begin", {}, json=THIS_RELEASE.to_json())
+        with suppress(ValueError):  # another server, which ``_checked`` reports
+            release = Release.from_json(response.json())
+            if error := release.mismatch(here="the hub", there=f"the worker {self.url}"):
+                raise error
+        self.plugins = self._checked(response)["plugins"]
 
     def do(self, op: str, **what: Any) -> dict[str, Any]:
         """Run an operation to completion. Raises WorkerLost, Fenced, or the worker's OSError, ValueError or UserError."""
-        if not (self.has_milestones if op in MILESTONE_OPS else self.has_log or op in RELEASED_OPS):
-            raise OSError(f"the worker {self.url} is too old; install the hub's version there")
         body = {"op": op, "work": secrets.token_hex(8), **what}
         while (reply := self._post("/worker/do", body)).get("wait"):
             pass
@@ -146,8 +142,7 @@ class Worker:
             headers[CHECKSUM] = xxhash.xxh3_64_hexdigest(chunk)
         response = self._send(method, place.removeprefix(self.place), headers, params=query, content=chunk)
         if response.status_code in (STATUS["gone"], STATUS["malformed"]):
-            problem = Problem.from_json(response.json())
-            raise RequestError(problem.kind, str(problem.error))
+            raise Problem.from_json(response.json()).as_error()
         if not response.is_success:
             self._checked(response)
         if chunk is None and xxhash.xxh3_64_hexdigest(response.content) != response.headers.get(CHECKSUM):
@@ -169,7 +164,7 @@ class Worker:
             reply = await self._post_in_loop("/worker/sync", body)
             self._last_reply = time.monotonic()
             self._leaving = []
-            self.lost_results.update(reply.get("lost", ()))
+            self.lost_results.update(reply["lost"])
             for key in reply["read"]:
                 if handle := self._handles.get(key):
                     handle.read = self._last_reply
@@ -225,7 +220,7 @@ class Worker:
         if response.status_code == FENCED:
             self._fault = self._fault or Fenced(f"worker {self.url}: {reason}")
             raise self._fault
-        if kind in ("forbidden", "refused"):
+        if kind in ("forbidden", "other_run"):
             raise UserError(
                 f"hub.worker_urls: the worker {self.url} refuses this hub ({reason}); give both the same job.name and "
                 "hub.worker_secret"
@@ -272,15 +267,6 @@ class WorkerPool(MergeBackend):
         for worker in self._workers:
             worker.begin(start)
             logger.info("a worker of this hub is at %s", worker.url)
-
-    def require_relay(self) -> None:
-        """Raise UserError unless all workers can serve spool islands."""
-        for worker in self._workers:
-            if not worker.has_relay:
-                raise UserError(
-                    f"hub.worker_urls: the worker {worker.url} is too old for hub.spools; install the hub's version "
-                    "of torchtitan-diloco there"
-                )
 
     def at(self, place: str) -> Worker:
         """Return the worker that serves a URL that is meant for islands."""
@@ -371,7 +357,7 @@ class RemoteMergeJob(MergeJob):
         self.worker, self.spec, self.state = worker, spec, state
 
     def run(self) -> None:
-        """Raises WorkerLost, Fenced, or UserError if the worker is too old to apply an amendment."""
+        """Raises WorkerLost, Fenced, or a plug-in's UserError."""
         worker, fragment, slot = self.worker, self.fragment, self.slot
         request = _step_request(self.spec, self.state, slot)
         reply = worker.do(
@@ -381,16 +367,6 @@ class RemoteMergeJob(MergeJob):
             contributions=[_describe(c) for c in self.contributions],
         )
         self.contributions = []
-        original, amended = (
-            self.state.optimizer.at(slot),
-            self.state.optimizer.at(slot, self.state.amendments),
-        )
-        if "amendments" not in reply and (original.lr, original.momentum) != (amended.lr, amended.momentum):
-            raise UserError(
-                f"hub.worker_urls: the worker {worker.url} ignores amended semi_sync.outer settings; install the "
-                "hub's version of torchtitan-diloco there, then restart the worker and the hub"
-            )
-
         result = partial(_made, worker, request["made"])
         self.payload = result("payload", int(reply["nbytes"]), torch.uint8)
         self.advance = _step_result(worker, request["made"], self.spec.sizes[fragment], reply)
@@ -448,8 +424,6 @@ class RemoteResultFiles(ResultFiles):
 
     def place(self, parent: str, record: SlotRecord, payload: torch.Tensor | None) -> str:
         worker = self._pool.of_slot(record.slot)
-        if not worker.has_log:
-            return super().place(parent, record, payload) if payload is None else place_of(payload)
         return f"{worker.place}/log/{parent}/{record.nbytes}/{'-' if payload is None else key_of(payload)}"
 
     def lost(self) -> set[str]:
@@ -476,11 +450,7 @@ def _step_request(spec: RunSpec, state: OuterState, slot: int) -> dict[str, Any]
         "slot": slot,
         "fragment": fragment,
         "terms": spec.to_json(),
-        "amendments": [  # an older worker would reject the newer settings, which no outer step uses
-            amendment.to_json() | {"changes": changes}
-            for amendment in state.amendments
-            if (changes := {key: pair for key, pair in amendment.changes.items() if key not in NEWER})
-        ],
+        "amendments": [amendment.to_json() for amendment in state.amendments],
         "made": secrets.token_hex(16),
         "anchor": key_of(held.anchor),
         "momentum": "" if held.momentum is None else key_of(held.momentum),
@@ -494,7 +464,7 @@ def _step_result(worker: Worker, made: str, numel: int, reply: Mapping[str, Any]
     digest = str(reply["digest"])
     anchor = _made(worker, made, "anchor", numel, digest=digest)
     momentum = _made(worker, made, "momentum", numel) if reply["momentum"] else None
-    extra = {name: _made(worker, made, name, numel) for name in reply.get("extra", ())}
+    extra = {name: _made(worker, made, name, numel) for name in reply["extra"]}
     return OuterStepResult(anchor, momentum, digest, str(reply["merged"]), bool(reply["finite"]), extra)
 
 
@@ -505,9 +475,8 @@ def _made(
 
 
 def _describe(c: Contribution) -> list[Any]:
-    """Describe a contribution for a worker. Workers of release 0.1 reject further fields, so defaults are omitted."""
-    more = [c.factor, dict(c.moments)] if c.moments else [] if c.factor == 1 else [c.factor]
-    return [c.island, c.steps, c.tokens, key_of(c.payload), *more]
+    """Describe a contribution for a worker."""
+    return [c.island, c.steps, c.tokens, key_of(c.payload), c.factor, dict(c.moments)]
 
 
 def key_of(tensor: torch.Tensor) -> str:

@@ -33,8 +33,9 @@ from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.http_body import body_of, peer_of, problem, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, ISLAND, RUN, as_header
 from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.validation import message
+from torchtitan_diloco.net.validation import decoded, message
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.kernels.jit import want_outer_step
@@ -180,7 +181,7 @@ class WorkerService:
 
     def _require_run(self, request: Request) -> None:
         if request.headers.get(RUN) != as_header(self._run_id):
-            raise RequestError("refused", f"this worker belongs to run {self._run_id}")
+            raise RequestError("other_run", f"this worker belongs to run {self._run_id}")
 
     # ---- islands ---------------------------------------------------------------------------------------------------
 
@@ -226,22 +227,23 @@ class WorkerService:
     # ---- the coordinator -------------------------------------------------------------------------------------------
 
     async def _begin(self, request: Request) -> Response:
+        release = decoded(await body_of(request, MESSAGE_LIMIT), Release, "request to begin")
+        if error := release.mismatch(here="the worker", there="the hub"):
+            raise RequestError("refused", str(error))  # a hub of any release shows the reason of this kind
         start = request.headers.get(START, "")
         if start != self._held.start:
             if epoch_of(start) <= self._held.epoch:
                 raise Superseded(f"a newer hub, epoch {self._held.epoch}, has claimed this worker")
             self._held = WorkerState(start)
             logger.info("serving hub epoch %d", self._held.epoch)
-        return JSONResponse(
-            {"log": True, "milestones": True, "relay": True, "plugins": sorted(installed(OUTER))}
-        )
+        return JSONResponse(THIS_RELEASE.to_json() | {"plugins": sorted(installed(OUTER))})
 
     async def _sync(self, request: Request) -> Response:
         """Register the open ``uploads``, report their progress, and free the keys in ``drop``."""
         data, held = message(await body_of(request, MESSAGE_LIMIT)), self._held
         progress: dict[str, dict[str, Any]] = {}
         if data["serial"] < held.serial:  # a late duplicate, whose uploads may already be freed
-            return JSONResponse({"uploads": {}, "read": []})
+            return JSONResponse({"uploads": {}, "read": [], "lost": []})
         held.serial = data["serial"]
         for key, nbytes, kind, island, incarnation in data["uploads"]:
             refused = ""
@@ -290,8 +292,8 @@ class WorkerService:
             return {"disk": str(error)}
         except ValueError as error:
             return {"damaged": str(error)}
-        except UserError as error:  # from a plug-in; an older hub reads only "broken"
-            return {"broken": repr(error), "mistake": str(error)}
+        except UserError as error:  # from a plug-in
+            return {"mistake": str(error)}
         except Exception as error:
             logger.exception("%s has failed", op)
             return {"broken": repr(error)}
@@ -311,13 +313,13 @@ class WorkerService:
         merger, state, fragment, slot = self._merger, self._spec.blank(), data["fragment"], data["slot"]
         momentum = held.tensors[data["momentum"]] if data["momentum"] else None
         amendments = amendments_of(data)  # those of all fragments
-        extra = {name: held.tensors[key] for name, key in data.get("extra", {}).items()}
+        extra = {name: held.tensors[key] for name, key in data["extra"].items()}
         state.states[fragment] = FragmentState(
             held.tensors[data["anchor"]],
             momentum,
-            data.get("version", 0),
+            data["version"],
             "",
-            tokens=data.get("tokens", 0),
+            tokens=data["tokens"],
             amendments=amendments,
             extra=extra,
         )
@@ -328,8 +330,8 @@ class WorkerService:
         merger.restore({name: held.residuals[key] for name, key in data["residuals"].items()})
         # Stop accepting chunks: the merged delta may reuse these buffers.
         contributions = [
-            Contribution(island, steps, tokens, held.arrivals.pop(key).upload.data, True, *more)
-            for island, steps, tokens, key, *more in data["contributions"]
+            Contribution(island, steps, tokens, held.arrivals.pop(key).upload.data, True, factor, moments)
+            for island, steps, tokens, key, factor, moments in data["contributions"]
         ]
         job = MergeJob(slot, fragment, contributions, merger, step)
         del contributions
@@ -342,7 +344,7 @@ class WorkerService:
         merger.reset(fragment)
         held.residuals |= {f"{made}.{name}": kept for name, kept in residuals.items()}
         return held.hold(made, advance) | {
-            "weights": list(job.weights), "nbytes": payload.nbytes, "amendments": len(amendments_of(data)),
+            "weights": list(job.weights), "nbytes": payload.nbytes,
             "residuals": {name: kept.numel() for name, kept in residuals.items()},
         }  # fmt: skip
 
@@ -351,7 +353,7 @@ class WorkerService:
         payload = await self._on_disk(self._results.read, data["parent"], data["nbytes"])
         async with self._one_merge:
             merger, step = self._outer_step(held, data)
-            work = data.get("weights", ()), data.get("discounts", ())
+            work = data["weights"], data["discounts"]
             advance = await asyncio.to_thread(replay_result, merger, data["fragment"], payload, step, *work)
         return held.hold(data["made"], advance)
 

@@ -617,7 +617,12 @@ def test_a_minority_does_not_bootstrap_the_run_however_long_it_waits() -> None:
     hub = a_hub()
     terms = spec_of(3, **{"semi_sync.found": "majority"})
     reply = Talker(hub, 0).hello(terms, overdue=True)
-    assert reply == {"status": "wait", "why": "3 islands; islands present: 0", "founders": 1}
+    assert reply == {
+        "status": "wait",
+        "why": "3 islands; islands present: 0",
+        "founders": 1,
+        "awaited": "founders",
+    }
 
 
 def went_on(state: OuterState, slots: int, tokens: int, island: int) -> OuterState:

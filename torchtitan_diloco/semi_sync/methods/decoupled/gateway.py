@@ -335,9 +335,7 @@ class Gateway:
         return max(next_of_fragment, after_outstanding)
 
     def amendments_for(self, slot: int) -> dict[str, Changes]:
-        return self.loop.live_config.wanted(
-            slot, self.loop.clock, self.loop.data.sources(), self.transport.lacking
-        )
+        return self.loop.live_config.wanted(slot, self.loop.clock, self.loop.data.sources())
 
     def _staleness(self, index: int) -> int:
         return self.outer.states[index].version - self._bases[index]

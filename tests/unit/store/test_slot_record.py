@@ -1,4 +1,6 @@
-"""The sentences that released islands and hubs send keep their meaning."""
+"""The sentences in the journals of earlier releases keep their meaning."""
+
+import json
 
 import pytest
 
@@ -16,8 +18,16 @@ from torchtitan_diloco.outer.outcome import Failure
         ("given up by island 1", None, {}),
     ],
 )
-def test_a_released_sentence_arrives_as_a_typed_reason(sentence, failure, outliers):
-    record = SlotRecord.from_json(SlotRecord(0, "failed").to_json() | {"reason": sentence})
+def test_a_stored_sentence_becomes_fields(sentence, failure, outliers):
+    stored = SlotRecord(0, "failed", reason=sentence).to_stored()
+    del stored["failure"], stored["outliers"]
+    record = SlotRecord.from_stored(stored)
     assert record.failure is failure
     assert record.outliers == outliers
     assert record.to_json()["reason"] == sentence
+    assert SlotRecord.from_stored(json.loads(json.dumps(record.to_stored()))) == record
+
+
+def test_the_wording_of_a_new_record_decides_nothing():
+    stored = SlotRecord(0, "failed", reason="no delta is finite").to_stored()
+    assert SlotRecord.from_stored(stored).failure is None
