@@ -96,13 +96,6 @@ class WandbWriter:
             )
 
 
-def wandb_variables(
-    folder: Path, run_name: str, island: int, islands: int, rank: int | None = None
-) -> dict[str, str]:
-    """Return ``WandbWriter.variables``."""
-    return WandbWriter(folder, run_name, island, islands, rank).variables()
-
-
 @contextmanager
 def exported(variables: Mapping[str, str]) -> Iterator[None]:
     """Set environment variables, and unset the empty ones, for the duration of the block."""

@@ -24,7 +24,7 @@ from torchtitan_diloco.launcher.launch import Dependencies
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.summary.stored import load_reports
 from torchtitan_diloco.observe.tape import read_script, read_tape
-from torchtitan_diloco.observe.wandb_run import wandb_variables
+from torchtitan_diloco.observe.wandb_run import WandbWriter
 from torchtitan_diloco.slurm import compile_cache
 from torchtitan_diloco.train import import_trainer, main
 
@@ -159,7 +159,7 @@ def reports() -> dict[str, Any]:
 
 def wandb() -> dict[str, Any]:
     with mock.patch.dict(os.environ, clear=True):
-        return wandb_variables(Path(), "tiny", 0, 2)
+        return WandbWriter(Path(), "tiny", 0, 2).variables()
 
 
 def kernels() -> dict[str, Any]:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.sites import load_site, site_here, site_names
+from torchtitan_diloco.sites.load import load_site, site_here, site_names
 
 
 @pytest.fixture

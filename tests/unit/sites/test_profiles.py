@@ -5,8 +5,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.config.parsing.times import seconds
-from torchtitan_diloco.sites import load_site, site_here
-from torchtitan_diloco.sites.load import CONFIDENCE, SHIPPED
+from torchtitan_diloco.sites.load import CONFIDENCE, SHIPPED, load_site, site_here
 
 DEEP = ("marenostrum", "leonardo", "jupiter", "lumi")
 OTHERS = (

@@ -1,6 +1,6 @@
 """The shipped profiles export only variables that have a source."""
 
-from torchtitan_diloco.sites import load_site, site_names
+from torchtitan_diloco.sites.load import load_site, site_names
 
 
 def test_a_profile_with_variables_names_their_source() -> None:

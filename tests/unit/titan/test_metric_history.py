@@ -13,7 +13,7 @@ from tests.helpers import islands, tiny
 from tests.helpers.checkpointed_island import config_of, train
 from tests.helpers.text_data import numbered, text_loader, text_options
 from torchtitan_diloco.observe.metric_history import POINTS, thinned
-from torchtitan_diloco.observe.wandb_run import RUN_ID, WandbWriter, wandb_variables
+from torchtitan_diloco.observe.wandb_run import RUN_ID, WandbWriter
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.titan import method_setup
 from torchtitan_diloco.titan.api import metrics
@@ -55,21 +55,21 @@ def test_curves_stay_whole_when_a_heal_goes_back(log_freq: int, expected: list[i
 
 
 def test_wandb_ids_differ_by_run_island_and_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    found = [wandb_variables(tmp_path / folder, "job", 0, 2) for folder in "ab"]
+    found = [WandbWriter(tmp_path / folder, "job", 0, 2).variables() for folder in "ab"]
     monkeypatch.setenv(method_setup.RUN_ID, "0123456789")
-    found += [wandb_variables(tmp_path / str(i), "job", i, 2, rank) for i in (0, 1) for rank in (0, 1)]
+    found += [WandbWriter(tmp_path / str(i), "job", i, 2, rank).variables() for i in (0, 1) for rank in (0, 1)]
     assert len({variables["WANDB_RUN_ID"] for variables in found}) == 6
     assert [variables["WANDB_RUN_GROUP"] for variables in found] == 2 * ["job"] + 4 * ["job-01234567"]
-    assert wandb_variables(tmp_path / "a", "job", 0, 2) == found[0]
+    assert WandbWriter(tmp_path / "a", "job", 0, 2).variables() == found[0]
 
 
 def test_the_user_s_wandb_variables_take_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_RUN_ID", "mine")
     monkeypatch.setenv("WANDB_RUN_GROUP", "ours")
-    assert wandb_variables(tmp_path, "job", 0, 1)["WANDB_RUN_ID"] == "mine"
-    assert wandb_variables(tmp_path, "job", 1, 2)["WANDB_RUN_ID"] == "mine-island-1"
+    assert WandbWriter(tmp_path, "job", 0, 1).variables()["WANDB_RUN_ID"] == "mine"
+    assert WandbWriter(tmp_path, "job", 1, 2).variables()["WANDB_RUN_ID"] == "mine-island-1"
     monkeypatch.setenv("WANDB_FORK_FROM", "other?_step=3")
-    assert wandb_variables(tmp_path, "job", 0, 1) == {
+    assert WandbWriter(tmp_path, "job", 0, 1).variables() == {
         "WANDB_RUN_GROUP": "ours",
         "WANDB_RUN_NAME": "job-island-0",
     }

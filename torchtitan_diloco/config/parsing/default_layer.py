@@ -13,7 +13,8 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.stored_defaults import inherited_defaults, own_defaults
 from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITION, DEFAULT_OF_RUN
-from torchtitan_diloco.config.validation.rules import broken_ranges, broken_relations
+from torchtitan_diloco.config.validation.ranges import broken_ranges
+from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.store.migrations.defaults import edition_1_for

@@ -17,7 +17,6 @@ from torchtitan_diloco.config.schema.diloco import (
     TransportConfig,
     WalltimeConfig,
 )
-from torchtitan_diloco.config.schema.legacy import HARMLESS, RETIRED
 from torchtitan_diloco.config.schema.markers import (
     KEPT,
     OF_THE_RUN,
@@ -34,7 +33,6 @@ from torchtitan_diloco.config.schema.monitoring import (
     ProfilingConfig,
     ValidationConfig,
 )
-from torchtitan_diloco.config.schema.outer import MergeConfig, OuterConfig
 from torchtitan_diloco.config.schema.quantize import QuantizeConfig
 from torchtitan_diloco.config.schema.titan import (
     ActivationCheckpointConfig,
@@ -52,8 +50,6 @@ from torchtitan_diloco.config.schema.titan import (
 )
 
 __all__ = [
-    "HARMLESS",
-    "RETIRED",
     "ActivationCheckpointConfig",
     "CheckpointConfig",
     "CommConfig",
@@ -69,11 +65,9 @@ __all__ = [
     "LighthouseConfig",
     "LoaderConfig",
     "LossConfig",
-    "MergeConfig",
     "MetricsConfig",
     "ModelConfig",
     "OptimizerConfig",
-    "OuterConfig",
     "ParallelismConfig",
     "ProfilingConfig",
     "QuantizeConfig",

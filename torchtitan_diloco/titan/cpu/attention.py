@@ -15,11 +15,14 @@ from torchtitan.models.common.attention import FlexAttention
 from torchtitan_diloco.titan.cpu.sdpa import (
     OutTransform,
     create_boolean_mask,
-    dense_attention_with_lse,
     masked_attention,
 )
 
-__all__ = ["DocSDPA", "OutTransform", "create_boolean_mask", "dense_attention_with_lse"]
+__all__ = [
+    "DocSDPA",
+    "OutTransform",
+    "create_boolean_mask",
+]
 
 
 class DocSDPA(FlexAttention):
