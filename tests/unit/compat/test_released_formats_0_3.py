@@ -23,6 +23,10 @@ def values(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 @pytest.mark.parametrize("name", formats_0_3.READERS)
 def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
     assert values[name]
+    if name == "stored_milestones":
+        for read in values[name].values():
+            if len(read) > 2:  # a hub's, whose third value is the run spec
+                read[2] = migrate_terms(read[2]) if "package" not in read[2] else read[2]
     assert_contains(plain(formats_0_3.READERS[name]()), values[name])
 
 
