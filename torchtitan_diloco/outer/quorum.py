@@ -34,7 +34,7 @@ class Header:
         guest: Whether it reads streams of members that it believes absent, or samples that it has not leased.
         asked: Requested amendments not yet adopted, by id (see ``amendments``).
         moments: The moments that a decoupled island sends to be averaged (see ``MomentSchedule``).
-        guard: The delta's norm. Releases without the guard send none.
+        guard: The delta's norm. Without one, the delta is never an outlier.
         generation: That of the anchor's history (see ``rollback``).
         lease: With elastic data, the island's request. Its positions are then those of leases (see ``leases``).
     """
@@ -113,7 +113,7 @@ class ParticipantSet:
         return tuple(sorted(self.contributors + self.non_contributors))
 
 
-def select_participants(headers: Mapping[int, Header], central: bool = False) -> ParticipantSet:
+def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
     """Select the participants from the headers of all members of the membership epoch.
 
     The latest generation wins, then the most committed tokens, the higher version and the larger lineage. Islands on
@@ -121,8 +121,7 @@ def select_participants(headers: Mapping[int, Header], central: bool = False) ->
     it read the same stream as another island (members win over guests, then lower ids). No sample therefore enters the anchor
     twice.
 
-    An outlier is rejected if its island's guard says so. Unless the selection is ``central``, every member repeats it, so
-    outliers are only reported while a member's release lacks the guard.
+    An outlier is rejected if its island's guard says so.
     """
     best = max(headers.values(), key=lambda h: (h.generation, h.tokens_total, h.version, h.lineage, h.digest))
     base = (best.generation, best.version, best.digest, best.lineage)
@@ -145,9 +144,8 @@ def select_participants(headers: Mapping[int, Header], central: bool = False) ->
         (contributors if header.finite else skipped).append(island)
     reports = {i: report for i in contributors if (report := current[i].guard)}
     outliers = find_outliers(reports)
-    if central or all(header.guard for header in current.values()):
-        skipped += [i for i in outliers if reports[i].mode == "reject"]
-        contributors = [i for i in contributors if i not in skipped]
+    skipped += [i for i in outliers if reports[i].mode == "reject"]
+    contributors = [i for i in contributors if i not in skipped]
     return ParticipantSet(
         contributors=tuple(sorted(contributors)),
         non_contributors=tuple(sorted(current.keys() - set(contributors))),

@@ -2,7 +2,7 @@
 
 A lease keeps its samples from the other islands until it expires, also while its island is queued or gone. They would
 pass it and begin the next epoch. The term therefore shrinks with the time that is left of the epoch and of the budget.
-Only the requests change, so hubs and islands of earlier releases compute the same table from them.
+Only the requests change, and every member computes the table from them.
 """
 
 from collections.abc import Mapping

@@ -112,13 +112,6 @@ def test_warn_mode_reports_an_outlier_and_merges_it():
     assert (result.participants, [*result.outliers], result.rejected) == ((0, 1, 2), [2], [])
 
 
-def test_beside_a_released_island_only_a_hub_rejects():
-    headers = {i: header(i, each) for i, each in enumerate([None, delta(1), delta(50)])}
-    among_peers = select_participants(headers)
-    assert (among_peers.contributors, [*among_peers.outliers]) == ((0, 1, 2), [2])
-    assert select_participants(headers, central=True).contributors == (0, 1)
-
-
 def test_a_report_survives_json():
     sent = header(0, delta(3e38))
     assert Header.from_json(json.loads(json.dumps(sent.to_json()))) == sent

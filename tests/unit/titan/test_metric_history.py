@@ -57,7 +57,9 @@ def test_curves_stay_whole_when_a_heal_goes_back(log_freq: int, expected: list[i
 def test_wandb_ids_differ_by_run_island_and_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = [WandbWriter(tmp_path / folder, "job", 0, 2).variables() for folder in "ab"]
     monkeypatch.setenv(method_setup.RUN_ID, "0123456789")
-    found += [WandbWriter(tmp_path / str(i), "job", i, 2, rank).variables() for i in (0, 1) for rank in (0, 1)]
+    found += [
+        WandbWriter(tmp_path / str(i), "job", i, 2, rank).variables() for i in (0, 1) for rank in (0, 1)
+    ]
     assert len({variables["WANDB_RUN_ID"] for variables in found}) == 6
     assert [variables["WANDB_RUN_GROUP"] for variables in found] == 2 * ["job"] + 4 * ["job-01234567"]
     assert WandbWriter(tmp_path / "a", "job", 0, 2).variables() == found[0]

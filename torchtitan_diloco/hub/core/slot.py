@@ -87,7 +87,7 @@ class OpenSlot:
         base = (held.version, held.digest, held.lineage)
         current = {i: h for i, h in headers.items() if (h.version, h.digest, h.lineage) == base}
         self.behind = tuple(sorted(headers.keys() - current.keys()))
-        self.participants = select_participants(current, central=True) if current else None
+        self.participants = select_participants(current) if current else None
         contributors = self.participants.contributors if self.participants else ()
         takers = tuple(sorted(current))
         if can_be_weighed([current[i] for i in contributors], weight):
