@@ -26,7 +26,7 @@ from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage.store import NoStore, Snapshot, StoredState
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
+from torchtitan_diloco.net.hub_messages import Hello, SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
@@ -132,7 +132,7 @@ def route(hub: Hub, member: Member, path: str, body: Any) -> Any:
     match path.split("/")[1:]:
         case ["join"]:
             body = json.loads(json.dumps({k: v for k, v in body.items() if k not in FOR_SPOOL_READER}))
-            return hub.join(Hello(member, **body | {"terms": RunSpec.from_json(body["terms"])}))
+            return hub.join(Hello.from_json(member, body["spec"]["run_id"], body))
         case ["admit"]:
             return hub.admit(member, **body)
         case ["beat"]:

@@ -31,6 +31,7 @@ from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.net.http_body import CHUNK_LIMIT
 from torchtitan_diloco.net.http_client import CHECKSUM, EPOCH, INCARNATION, ISLAND
 from torchtitan_diloco.net.http_client import RUN as RUN_HEADER
+from torchtitan_diloco.net.hub_protocol import Join
 
 EXAMPLES = settings(max_examples=250, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
@@ -155,7 +156,7 @@ JUNK = st.one_of(
 def right_messages() -> dict[tuple[str, str], Any]:
     """Messages that the busy hub takes, by request."""
     header = Talker(a_hub(), 1).header(1).to_json()
-    hello = {"terms": spec_of().to_json(), "step": 0, "state": fresh_state().describe()}
+    hello = Join(spec_of().to_json(), 0, fresh_state().describe()).to_json()
     return {
         ("POST", "/join"): hello,
         ("POST", "/admit"): {"slot": 1},
@@ -369,6 +370,6 @@ def test_who_brings_more_than_the_memory_holds_leaves_no_trace(
         raise OSError(12, "Cannot allocate memory")
 
     monkeypatch.setattr("torchtitan_diloco.net.receive_buffer.buffer_pool.empty", exhausted)
-    body = json.dumps(HELLO | {"terms": spec_of(1).to_json()}).encode()
+    body = json.dumps(HELLO | {"spec": spec_of(1).to_json()}).encode()
     answer = harness.check(a_hub(), "POST", "/join", headers=RIGHT.of(1, body), pieces=[body])
     assert answer.status == 409 and "no memory for 20 bytes" in json.loads(answer.body)["error"]

@@ -21,6 +21,7 @@ from torchtitan_diloco.hub.spool import SpoolReader
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import Outbox, folders
 from torchtitan_diloco.outer.kernels.flat_view import Flat
@@ -73,7 +74,7 @@ class Side:
 
     def hello(self):
         terms = RunSpec(RUN, settings_of(1, CodecConfig(), 4000), (SIZE,), False)
-        body = {"terms": terms.to_json(), "step": 0, "state": self.state.describe()}
+        body = Join(terms.to_json(), 0, self.state.describe()).to_json()
         return "POST", "/join", body
 
     def put_state(self, reply) -> None:
@@ -227,7 +228,20 @@ JSON = st.recursive(
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
     max_leaves=8,
 )
-KEYS = ("header", "admit", "holds", "state", "terms", "started", "step", "beat", "read", "refused", "slot")
+KEYS = (
+    "header",
+    "admit",
+    "holds",
+    "state",
+    "spec",
+    "protocol",
+    "started",
+    "step",
+    "beat",
+    "read",
+    "refused",
+    "slot",
+)
 BODIES = st.dictionaries(st.sampled_from(KEYS), JSON, max_size=6)
 KINDS = st.sampled_from(
     ["join", "admit", "state", "slot-0", "slot-1", "slot", "withdraw-0", "leave", "note", "nonsense-7"]

@@ -23,6 +23,7 @@ from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
 from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.spool_files import Outbox, folders
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Member
@@ -73,7 +74,7 @@ def test_a_hub_stops_while_spool_requests_wait_for_its_disk(
     state = OuterState.found(
         fragments_of((100,)), OuterSGD(0.7, 0.9, True), [torch.zeros(100)], 1, hand_over=False
     )
-    hello = {"terms": spec.to_json(), "step": 0, "state": state.describe()}
+    hello = Join(spec.to_json(), 0, state.describe()).to_json()
     outbox = Outbox(folders(tmp_path / "spools" / "site", RUN)[0])
     for sequence in (1, 2):
         outbox.send("join", Member(0, "first"), sequence, 0.0, hello)

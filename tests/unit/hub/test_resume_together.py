@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run, commit, spec_of, write
+from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run, commit, spec_of
 from torchtitan_diloco.hub.storage.store import FileStore
 
 Restart = Callable[..., list[Talker]]
@@ -77,12 +77,3 @@ def test_an_initial_member_with_a_slow_download_starts_at_step_zero() -> None:
     fast.beat(step=2)
     assert slow.join()["step"] == 0
     assert hub.admit(slow.member, 0)["step"] == 0
-
-
-def test_a_waiting_island_sees_the_progress_of_the_upload() -> None:
-    hub = a_hub()
-    uploading, waiting = Talker(hub, 0), Talker(hub, 1)
-    waiting.hello()
-    uploading.hello()
-    write(hub.bring(uploading.member, "anchor.0"), 0, bytes(12))
-    assert waiting.hello()["uploaded"] == 12

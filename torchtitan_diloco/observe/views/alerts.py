@@ -20,7 +20,7 @@ from torchtitan_diloco.units import duration
 
 KINDS = (
     "diverged", "held_out", "different_models", "outlier", "lost_work", "no_merge", "optimizer", "failed",
-    "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "guard", "load_step",
+    "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "load_step",
     "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend", "unmerged", "site_gone", "hub_reset",
     NOT_JOINED, "fork", "probation", "site_behind", "stale", "thread", "milestone_command", "share",
 )  # fmt: skip
