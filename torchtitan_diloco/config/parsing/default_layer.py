@@ -17,7 +17,7 @@ from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.store.migrations.defaults import edition_1_for
+from torchtitan_diloco.store.migrations.defaults import edition_1_for, with_edition_of_file
 
 EDITION = "job.edition"
 
@@ -56,6 +56,7 @@ class DefaultLayer:
     def apply(self, known: RunDefaults | None) -> RunDefaults:
         """Put the defaults into the layers, and return those that the run keeps. See `load_config` for ``known``."""
         stored = known if known and known.values else self._find(is_new=known is not None)
+        stored = RunDefaults(with_edition_of_file(stored.values, self._written_edition()), stored.source)
         of_edition = self._of_edition()
         today, _ = self._fill({})
         values = self._without_contradictions(of_edition | stored.values, today)
@@ -98,6 +99,10 @@ class DefaultLayer:
         own = None if is_new else own_defaults(configs)
         return own or inherited_defaults(configs) or RunDefaults()
 
+    def _written_edition(self) -> int | None:
+        is_written = any(EDITION in layer.where for layer in self._given_layers)
+        return self._run.job.edition if is_written else None
+
     def _of_edition(self) -> Values:
         if self._run.job.edition != 1:
             return {}
@@ -138,8 +143,7 @@ class DefaultLayer:
                         layer.where[key] = origins[default]
 
     def _note_unused_edition(self, of_edition: Values, stored: Values) -> None:
-        is_written = any(EDITION in layer.where for layer in self._given_layers)
         unset = (of_edition.keys() & stored.keys() & defaults.KEYS) - self._given[0]
-        if is_written and any(of_edition[key] != stored[key] for key in unset):
+        if self._written_edition() and any(of_edition[key] != stored[key] for key in unset):
             message = f"{EDITION}: has no effect, because the run keeps the defaults that it began with"
             self.notes.append(Finding(message, "remove it, or give a new run another job.name"))

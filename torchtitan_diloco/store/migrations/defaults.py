@@ -26,6 +26,9 @@ _BY_EDITION = (
 )
 """The keys whose defaults depended on the edition. The value that a run has recorded stands in for its default."""
 
+_HAS_UNKNOWN_EDITION = "has_unknown_edition"
+"""Marks the defaults from a hub that has no milestone yet. Its state does not name the run's edition."""
+
 Settings = Mapping[str, Any]
 
 
@@ -71,18 +74,28 @@ def defaults_of(
     if RECORDED in recorded:
         return dict(recorded[RECORDED])
     stored = _dotted(recorded) | dict(compared)
-    values = edition_1() | resolved_choices(recorded)
+    values = edition_1() | resolved_choices(stored)
     values |= {key: stored[key] for key in _BY_EDITION if key in stored}
-    # A hub may have settings without a record.
-    values |= {
-        key: compared[key] for key in ("data.held_out_from", "training.chat_encoding") if key in compared
-    }
     if stored.get("job.edition") == 2:
-        values["checkpoint.keep_latest_k"] = 2 if has_hub or compared else 3
-        values["data.sources.bos"] = "tokenizer"
+        values |= _not_compared_of_edition_2(has_hub=has_hub or bool(compared))
+    elif compared and not recorded:
+        values[_HAS_UNKNOWN_EDITION] = True
     if not _averages_buffers(compared, outer or {}):
         values["island.buffers"] = "outer_step"
     return values
+
+
+def with_edition_of_file(defaults: Settings, edition: int | None) -> dict[str, Any]:
+    """Complete a run's defaults with the ``edition`` that its file names, if what the run has stored does not tell it."""
+    values = dict(defaults)
+    is_unknown = values.pop(_HAS_UNKNOWN_EDITION, False)
+    if is_unknown and edition == 2:
+        values |= _not_compared_of_edition_2(has_hub=True)
+    return values
+
+
+def _not_compared_of_edition_2(*, has_hub: bool) -> dict[str, Any]:
+    return {"checkpoint.keep_latest_k": 2 if has_hub else 3, "data.sources.bos": "tokenizer"}
 
 
 def _averages_buffers(compared: Settings, outer: Settings) -> bool:
