@@ -126,7 +126,8 @@ def _server(name: str) -> Iterator[list[str]]:
     for file in Path(name).rglob("*"):
         file.chmod(0o700)  # the archive has no modes
     if name.startswith("lighthouse"):
-        command = f"lighthouse {FILE} --min-replicas 2 --heartbeat-timeout-s 60 --bind"
+        # The stored marks delay the first quorum by this timeout.
+        command = f"lighthouse {FILE} --min-replicas 2 --heartbeat-timeout-s 10 --bind"
         flag = "--lighthouse.address http://127.0.0.1"
     else:
         file = "hub.toml" if name.startswith("bare") else FILE
