@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import tyro
-from torchtitan import config as titan_config
 
 from torchtitan_diloco.config.defaults import KEYS
 from torchtitan_diloco.config.folders import island_folder
@@ -32,7 +31,7 @@ from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.island.lifecycle.drain import listen
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.titan.api import derive
+from torchtitan_diloco.titan.api import config_of_command_line, derive
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.generate_catalog import base_config
 from torchtitan_diloco.titan.own_classes import extended
@@ -153,10 +152,9 @@ class FlaggedConfig(DiLoCoTrainer.Config):
 
 def _parsed_again(defaults: RunDefaults) -> FlaggedConfig:
     """Let TorchTitan call the config function and apply its flags again, with these defaults."""
-    parse = titan_config.ConfigLoader().load if V04 else titan_config.ConfigManager().parse_args
     token = _DEFAULTS.set(defaults)
     try:
-        config: FlaggedConfig = parse()
+        config: FlaggedConfig = config_of_command_line()
     finally:
         _DEFAULTS.reset(token)
     config.__post_init__()

@@ -39,9 +39,10 @@ def write_run(run: Path, *, model: str = "llama3", layers: int = 1, semi_sync: s
 
 def train(*, run: str, overrides: list[str]) -> dict[str, Any]:
     """Train one island to the end. Also a case of ``tests.helpers.forked_ranks``."""
-    config = trainer_config(load_config(Path(run) / "config.toml", overrides))
-    config.transport.kind = "memory"
-    return islands.run_to_the_end(config)
+    resolved = load_config(Path(run) / "config.toml", overrides)
+    resolved.config.transport.kind = "memory"
+    resolved.config.semi_sync.keep_pace = False  # a lone island has no peer to keep pace with
+    return islands.run_to_the_end(trainer_config(resolved))
 
 
 def train_in_float32(*, run: str, overrides: list[str]) -> dict[str, Any]:

@@ -33,7 +33,6 @@ FAMILIES = {
 }
 """OLMo 2 has no window."""
 FILE = """
-job.edition = 2
 model = {hf_config = "model", hf_assets_path = "model"}
 training = {local_batch_size = 2, seq_len = 48, steps = 4, max_norm = 1e9}
 optimizer.lr = 3e-3

@@ -13,7 +13,7 @@ from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.titan import cpu
 
 PROJECT = REPO / "examples" / "team_project"
-ALONE = 'job = {edition = 2, base = "team:config"}\nsemi_sync.method = "none"\n'
+ALONE = 'job = {base = "team:config"}\nsemi_sync.method = "none"\n'
 
 
 def register(monkeypatch, function, text=ALONE):

@@ -23,7 +23,7 @@ from torchtitan_diloco.outer.buffers import MARK
 pytestmark = [pytest.mark.titan03, pytest.mark.timeout(900)]
 
 FILE = """
-job = {{edition = 2, base = "tests.helpers.running_variance:config", dump_folder = "outputs"}}
+job = {{base = "tests.helpers.running_variance:config", dump_folder = "outputs"}}
 data = {{held_out = 0.0, sources = [{{path = "{corpus}"}}]}}
 training = {{local_batch_size = 1, seq_len = 64, steps = 100000, mixed_precision_param = "float32"}}
 activation_checkpoint.mode = "none"

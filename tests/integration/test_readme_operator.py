@@ -68,7 +68,7 @@ class Sites:
 
     def pretrain(self):
         """Return the held-out loss of the model that site 1 begins with."""
-        self.write("pretraining", FILE + "job.edition = 2\nsemi_sync.method = 'none'\n")
+        self.write("pretraining", FILE + "semi_sync.method = 'none'\n")
         flags = "--training.steps 100 --training.local_batch_size 8 --optimizer.lr 1e-2"
         command = TORCHRUN.replace("_node 8", "_node 1").replace("--island.id 0", flags)
         assert self.launch("pretraining", command).wait(HANG_S) == 0

@@ -16,6 +16,7 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.merging import allows_adaptive
 from torchtitan_diloco.listening import is_loopback, port_of
+from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
 from torchtitan_diloco.titan.version import V04
 
 SOURCES = "data.sources"
@@ -74,7 +75,8 @@ def _hub_merges(config: RunConfig) -> bool:
 
 
 def _can_keep_pace(config: RunConfig) -> bool:
-    has_transport = _hub_merges(config) or commits_among_peers(config)
+    is_built_in = config.transport.kind in SHIPPED[TRANSPORT]  # a plug-in need not have `fastest_peer`
+    has_transport = is_built_in and (_hub_merges(config) or commits_among_peers(config))
     return has_transport and config.semi_sync.apply == "rebase" and config.island.own_sync_every is None
 
 
@@ -164,7 +166,7 @@ TABLE = (
         {"semi_sync.apply": "rebase"},
     ),
     Defaults(
-        'With `apply = "rebase"` and a Lighthouse or a hub, unless an island has its own sync interval',
+        'With `apply = "rebase"` over gloo, a hub or a spool, unless an island has its own sync interval',
         _can_keep_pace,
         {"semi_sync.keep_pace": True},
     ),

@@ -10,8 +10,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, complete_checkpoints
-from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord
 from torchtitan_diloco.config.folders import LAUNCH_RECORD, hub_folder, island_folder, run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
@@ -48,10 +46,14 @@ def inherited_defaults(islands: Sequence[RunConfig]) -> RunDefaults | None:
 
 def at_site(config: RunConfig, folder: Path) -> Values:
     """Return the defaults in the newest checkpoint of an island's ``folder``, or else in those of the islands beside it."""
+    from torchtitan_diloco.checkpoint.commit_marker import (
+        complete_checkpoints,  # that package imports this one
+    )
+
     for island in _island_folders(folder):
         with suppress(*_UNREADABLE):
             for checkpoint, _ in complete_checkpoints(island / config.checkpoint.folder):
-                if values := _in_checkpoint(config, checkpoint):
+                if values := _in_folder(config, checkpoint):
                     return values
     return {}
 
@@ -63,12 +65,19 @@ def _island_folders(own: Path) -> Iterator[Path]:
             yield from sorted(set(own.parent.glob("island-*")) - {own})
 
 
-def _in_checkpoint(config: RunConfig, folder: Path) -> Values:
+def _in_folder(config: RunConfig, folder: Path) -> Values:
+    """Return the defaults in a checkpoint or a milestone; none if it comes from no run, as a Hugging Face model."""
+    from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, SEAL
+    from torchtitan_diloco.checkpoint.model_record import ModelRecord
+
     with suppress(*_UNREADABLE):
-        record = ModelRecord.read(folder, {}, "checkpoint.folder", tokenizer=False) or ModelRecord({})
-        description = folder / DESCRIPTION
-        outer = json.loads(description.read_bytes()) if description.exists() else {}
-        return defaults_of(record.settings, {}, outer=outer, has_hub=config.hub_holds_model)
+        record = ModelRecord.read(folder, {}, "checkpoint.folder", tokenizer=False)
+        has_outer = (folder / DESCRIPTION).exists()
+        if record or has_outer or (folder / SEAL).exists():
+            outer = json.loads((folder / DESCRIPTION).read_bytes()) if has_outer else {}
+            return defaults_of(
+                record.settings if record else {}, {}, outer=outer, has_hub=config.hub_holds_model
+            )
     return {}
 
 
@@ -97,12 +106,7 @@ def _of_replayed_run(config: RunConfig) -> Values:
 def _of_origin(config: RunConfig) -> Values:
     if not config.checkpoint.initial_load_path:
         return {}
-    folder = Path(config.checkpoint.initial_load_path)
-    with suppress(*_UNREADABLE):
-        # Other folders, such as Hugging Face's models, come from no run.
-        if any((folder / name).exists() for name in (RECORD_FILE, DESCRIPTION)):
-            values = _in_checkpoint(config, folder)
-            values.pop("training.chat_encoding", None)  # it changes no stored position
-            prefixes = _OF_WEIGHTS if config.checkpoint.initial_load_model_only else _OF_TRAINING
-            return {key: value for key, value in values.items() if key.startswith(prefixes)}
-    return {}
+    values = _in_folder(config, Path(config.checkpoint.initial_load_path))
+    values.pop("training.chat_encoding", None)  # a branch may take the better one
+    prefixes = _OF_WEIGHTS if config.checkpoint.initial_load_model_only else _OF_TRAINING
+    return {key: value for key, value in values.items() if key.startswith(prefixes)}

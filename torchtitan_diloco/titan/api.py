@@ -2,9 +2,10 @@
 
 import logging
 import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
+from torchtitan import config as titan_config
 from torchtitan.config.override import derive
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.models.common.rope import ComplexRoPE, CosSinRoPE
@@ -119,3 +120,8 @@ def collect_skipped_garbage(trainer: Trainer, step: int, target: int) -> None:
     due = target - target % collector.gc_freq
     if due > step:
         collector.run(due)
+
+
+def config_of_command_line() -> Any:
+    """Call the config function and apply the flags, as ``torchtitan.train`` does."""
+    return titan_config.ConfigLoader().load() if V04 else titan_config.ConfigManager().parse_args()

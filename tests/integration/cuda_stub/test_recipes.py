@@ -36,7 +36,6 @@ GEMMA_3_1B = {
     "sliding_window": 512,
 }
 GEMMA_FILE = """
-job.edition = 2
 model.hf_config = "gemma"
 training = {local_batch_size = 2, seq_len = 4096}
 semi_sync.method = "diloco"

@@ -15,7 +15,7 @@ from torchtitan_diloco.titan.version import V04
 
 # The run never reaches its last step, so nothing depends on how fast it is stopped.
 FILE = """
-job = {{edition = 2, dump_folder = "outputs", name = "trial"}}
+job = {{dump_folder = "outputs", name = "trial"}}
 data = {{held_out = 0, sources = [{{path = "{corpus}"}}]}}
 training = {{steps = 100000, local_batch_size = 1, global_batch_size = 4, seq_len = 64}}
 activation_checkpoint.mode = "none"

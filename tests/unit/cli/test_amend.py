@@ -92,7 +92,7 @@ def test_a_run_is_found_by_its_file_and_a_job_name_beside_it(run: Path) -> None:
         (("--semi_sync.sync_every", "8"), "semi_sync.overlap: .*must be less than semi_sync.sync_every"),
         (
             ("--semi_sync.outer.momentum", "0"),
-            "semi_sync.outer.momentum: cannot change from 0.9 to 0 in a run",
+            "semi_sync.outer.momentum: cannot change from 0.5 to 0 in a run",
         ),
         (("--weights", "1"), r"--weights 1: give a number for each of the 2 \[\[data.sources\]\]"),
         (("--weights", "0,0"), "--weights 0,0: give a number"),

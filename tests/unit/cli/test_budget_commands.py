@@ -45,7 +45,7 @@ def file(tmp_path):
 
 @pytest.mark.parametrize("text", ["2.5e12", "2_500_000_000_000", "25E11"])
 def test_the_budget_may_have_an_exponent(file, text):
-    assert "training.tokens" not in agreement(load_config(file).config)
+    assert agreement(load_config(file).config)["training.tokens"] is None
     given = load_config(file, ["--training.tokens", text]).config
     file.write_text(f"{SMALL_FAST_ISLAND}tokens = {text}")
     for config in (given, load_config(file).config):
@@ -99,8 +99,11 @@ def test_validate_warns_of_a_minor_island_only_without_a_budget(file, capsys):
     "flags, wall_s",
     [
         ("", 1e6 / (512 / 1.5 + 64 / 0.3)),
-        ("--semi_sync.method diloco", 1e6 / (576 / 1.5)),
-        ("--semi_sync.method diloco --semi_sync.overlap 2", 1e6 / (576 / 1.5) * 8 / 6),
+        ("--semi_sync.method diloco --semi_sync.keep_pace false", 1e6 / (576 / 1.5)),
+        (
+            "--semi_sync.method diloco --semi_sync.overlap 2 --semi_sync.apply overwrite",
+            1e6 / (576 / 1.5) * 8 / 6,
+        ),
         ("--semi_sync.method none --transport.kind gloo", 1e6 / (64 / 0.3)),
     ],
 )

@@ -42,11 +42,11 @@ COMMANDS = {
     "run": "run run.toml --transport.urls []",
 }
 RISKY = {
-    "checkpoint.enable": ("checkpoint.enable = true", ""),
+    "checkpoint.enable": ("checkpoint.enable = true", "checkpoint.enable = false"),
     "lr_scheduler.warmup_steps": ("warmup_steps = 1", "warmup_steps = 9"),
     "optimizer.param_groups[0].pattern": ("tok_embeddings", "embed_tokens"),
     "semi_sync.codec.error_decay": ("sync_every = 2", "sync_every = 2, codec.error_decay = 0.5"),
-    "activation_checkpoint.mode": ('activation_checkpoint.mode = "none"', ""),
+    "semi_sync.outer.momentum": ("sync_every = 2", "sync_every = 2, outer.momentum = 0.9"),
 }
 FATAL = {
     "data.sources[0].path": ('path = "corpus", prepare_from', "path"),

@@ -159,7 +159,7 @@ def test_a_site_writes_to_the_folder_that_the_hub_mirrors(remote, spool):
     assert hub("init run.toml") == 0
     site = tomllib.loads(Path("sites/island-2/run.toml").read_text())
     assert (site["transport"]["dir"], site["lighthouse"]["patience_s"]) == (spool, 86400)
-    assert site["island"] == {"unmerged_timeout_s": 3600, "offline_timeout_s": 7200, "found_after_s": 600}
+    assert site["island"] == {"unmerged_timeout_s": 3600, "offline_timeout_s": 7200, "found_after_s": 1800}
 
 
 def test_a_sites_setup_reaches_no_other_site():
@@ -347,7 +347,7 @@ def test_the_backup_includes_rclones_configuration(tmp_path_factory, monkeypatch
 @pytest.mark.parametrize(
     "old, new, words, message",
     [
-        (HUB, "[hub]\n", "", 'add tokens = "tokens.toml", cert = "hub.pem", key = "hub.key", bind = "0.0.0.0:29520"'),
+        (HUB, '[hub]\nkey = "hub.key"\n', "", 'add tokens = "tokens.toml", cert = "hub.pem", key = "hub.key", bind = "0.0.0.0:29520"'),
         ('urls = ["https://hub.example.org:29520"]', "", "", "names no hub"),
         ("https://", "http://", "", "must begin with https://"),
         ("hub.example.org", "0.0.0.0", "", "transport.urls"),

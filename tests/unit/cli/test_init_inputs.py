@@ -71,12 +71,11 @@ def test_a_short_text_gets_its_own_tokenizer_and_about_three_epochs(text):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("recipe", SMALL_RECIPES)
-def test_every_small_recipe_gets_the_latest_edition_and_keeps_its_method(recipe):
+def test_every_small_recipe_keeps_its_method(recipe):
     config = init(recipe, "--text", "notes.txt")
     plain = load_config(api.init("plain.toml", recipe=recipe)).config
     method = attrgetter("method", "sync_every", "fragments", "overlap", "merge", "outer")
     assert method(config.semi_sync) == method(plain.semi_sync)
-    assert config.job.edition == edition.LATEST
     assert interval_notes(config) == []
     corpus()
     assert warnings() == []

@@ -12,7 +12,6 @@ from torchtitan_diloco.net.run_marks import Mark, name_digest, spell
 from torchtitan_diloco.observe.events import Trace
 
 RUN = """
-job = {{ edition = 2 }}
 training = {{ tokens = 9000 }}
 semi_sync = {{ method = "diloco" }}
 lighthouse = {{ address = "http://127.0.0.1:{port}" }}

@@ -27,7 +27,6 @@ from torchtitan_diloco.slurm import client
 pytestmark = pytest.mark.ci
 
 RUN = """
-job = { edition = 2 }
 model = { name = "llama3", n_layers = 2, dim = 32, n_heads = 2, ffn_dim = 64, hf_assets_path = "bundled:bpe2048" }
 data = { sources = [{ path = "corpus" }], held_out = 0.01 }
 training = { seq_len = 64, local_batch_size = 1, steps = 5000, tokens = 300_000 }

@@ -15,9 +15,12 @@ cpu.install()
 
 from torchtitan.trainer import Trainer  # noqa: E402
 
+from torchtitan_diloco.config import defaults
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml  # noqa: E402
 from torchtitan_diloco.config.schema import catalog, titan_names  # noqa: E402
 from torchtitan_diloco.config.schema.catalog import bases  # noqa: E402
+from torchtitan_diloco.config.schema.fields import get, put
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS  # noqa: E402
 from torchtitan_diloco.errors import UserError  # noqa: E402
 from torchtitan_diloco.titan.generate_catalog import base_config, make_table, without_hardware  # noqa: E402
@@ -77,6 +80,11 @@ def assets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_configuration_of_a_base_is_torchtitans_own(base: str, tmp_path: Path) -> None:
     """For every text function. Where torchao or the accelerator is missing, both sides go without the conversion."""
     resolved = loaded(tmp_path, base)
+    # Our defaults replace those of TorchTitan that the function has left as they are.
+    for key in defaults.KEYS & catalog.base_values(base).keys():
+        if resolved.origins[key] == "default":
+            assert catalog.base_values(base)[key] == get(RunConfig(), key)
+            put(resolved.config, key, get(RunConfig(), key))
     with without_hardware():
         theirs = base_config(base)
         ours = trainer_config(Trainer.Config, resolved.config)

@@ -19,9 +19,9 @@ def load(tmp_path):
     return load
 
 
-def test_islands_compare_the_setting_only_if_it_is_set(load):
-    assert agreement(load(ELASTIC)) == agreement(load()) | {"data.assignment": "elastic"}
-    assert "data.assignment" not in agreement(load())
+def test_islands_compare_the_setting(load):
+    assert agreement(load("--data.assignment shards")) | {"data.assignment": "elastic"} == agreement(load())
+    assert agreement(load("--data.assignment shards")) != agreement(load())
 
 
 def test_a_new_site_with_a_table_of_its_own_agrees_with_the_others(load):
@@ -32,7 +32,7 @@ def test_a_new_site_with_a_table_of_its_own_agrees_with_the_others(load):
 def test_slurm_and_preflight_take_an_id_above_the_island_count_only_with_elastic_data(load):
     assert island_of(load(f"{ELASTIC} --semi_sync.num_islands 2"), 7, "").island.id == 7
     with pytest.raises(UserError, match="has islands 0 to 1"):
-        island_of(load("--semi_sync.num_islands 2"), 7, "")
+        island_of(load("--data.assignment shards --semi_sync.num_islands 2"), 7, "")
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_slurm_and_preflight_take_an_id_above_the_island_count_only_with_elastic
         (ELASTIC, {"text": ""}, "needs .*data.sources"),
         (ELASTIC, {"ids": (0, 1, 7)}, "set semi_sync.num_islands to the number that it began with"),
         (f"{ELASTIC} --semi_sync.num_islands 2", {"ids": (0, 7)}, "includes island 1, which has no"),
-        ("--semi_sync.num_islands 2", {"ids": (0, 1, 2)}, "is not the number of"),
+        ("--data.assignment shards --semi_sync.num_islands 2", {"ids": (0, 1, 2)}, "is not the number of"),
     ],
 )
 def test_what_cannot_work_is_refused(load, flags, options, message):

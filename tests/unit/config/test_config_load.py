@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from torchtitan_diloco.config import defaults
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
 from torchtitan_diloco.config.schema.fields import get, items, keys, kinds, sections
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
@@ -43,7 +44,7 @@ def test_the_contracted_sections_are_there() -> None:
         "data.assignment": "shards",
         "data.loader_ranks": 0,
         "data.held_out": 0.0,
-        "data.held_out_from": "auto",
+        "data.held_out_from": "blocks",
         "data.shards": 64,
         "data.shared": True,
         "data.sources": [],
@@ -68,7 +69,7 @@ def test_the_contracted_sections_are_there() -> None:
         "island.offline_timeout_s": None,
         "island.unmerged_timeout_s": 0.0,
         "island.exchange_frozen": False,
-        "island.buffers": "auto",
+        "island.buffers": "average",
         "transport.all_reduce": "gloo",
         "transport.max_rate": 0.0,
         "transport.streams": None,
@@ -177,7 +178,8 @@ def test_an_empty_file_is_all_defaults_and_is_named_after_the_file(tmp_path: Pat
     resolved = load(tmp_path, "", name="my-run.toml")
     expected = RunConfig()
     expected.job.name = "my-run"
-    assert resolved.config == expected
+    defaults.fill([expected], [()], {})
+    assert resolved.config == expected and expected.checkpoint.enable
     assert set(resolved.origins) >= set(keys())
     assert set(resolved.origins.values()) == {"default"}
 
@@ -292,7 +294,6 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("", 'activation_checkpoint.mode = "selective"'),
         ("[training]\nsteps = 50", "lr_scheduler.warmup_steps (200) covers all 50 steps"),
         (
             "[semi_sync]\nsync_every = 99999",
@@ -303,7 +304,7 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
             "[training.dataloader]\nnum_workers = 1\nprefetch_factor = 2\n[[data.sources]]\npath = 'x'",
             "training.dataloader.num_workers and training.dataloader.prefetch_factor: not used, because",
         ),
-        ("", "checkpoint.enable = false"),
+        ("checkpoint.enable = false", "checkpoint.enable = false"),
         ('[semi_sync]\nnum_islands = 2\nfound = "any"', "only the longer history is kept"),
         (
             "[checkpoint]\nenable = true\nlast_save_model_only = true",
@@ -312,7 +313,7 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
         ("", 'training.dataset = "c4_test" is read by TorchTitan\'s own loader, which keeps no ledger'),
         ('[semi_sync]\nmethod = "none"\nnum_islands = 2', "the 2 islands train on their own"),
         (
-            "[semi_sync]\nnum_islands = 2\noverlap = 1\n[data]\nshared = false\n[[data.sources]]\npath = 'x'",
+            "[semi_sync]\nnum_islands = 2\noverlap = 1\n[data]\nshared = false\nassignment = 'shards'\n[[data.sources]]\npath = 'x'",
             "an island reads only one shard in 2 (semi_sync.num_islands), even of a source that no other island has",
         ),
     ],
@@ -331,9 +332,8 @@ def test_each_setting_that_has_no_effect_without_an_exchange_is_named(tmp_path: 
     assert not [note for note in load(tmp_path, text).notes if "which exchanges nothing" in note]
 
 
-@pytest.mark.parametrize("edition", [1, 2])
-def test_a_run_without_an_exchange_is_not_told_to_remove_keys_that_its_file_lacks(tmp_path, edition):
-    text = f'job.edition = {edition}\n[semi_sync]\nmethod = "none"\nouter.adaptive = true'
+def test_a_run_without_an_exchange_is_not_told_to_remove_keys_that_its_file_lacks(tmp_path):
+    text = '[semi_sync]\nmethod = "none"\nouter.adaptive = true'
     (note,) = [note for note in load(tmp_path, text).notes if "semi_sync.outer" in note]
     assert "[semi_sync.outer] is not used" in note
 

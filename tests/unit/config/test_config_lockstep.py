@@ -27,6 +27,7 @@ MEANINGLESS |= {"transport.kind", "transport.max_rate", "transport.streams", "de
 def test_a_setting_without_a_meaning_is_refused_by_name(key: str) -> None:
     config = RunConfig()
     config.semi_sync.method = "sync"
+    config.island.buffers = "outer_step"  # the default of this method
     assert list(broken_relations(config)) == []
     put(config, key, [["layers"]] if key.endswith("fqns_per_fragment") else changed(key))
     ((blamed, *_), message), *others = broken_relations(config)
@@ -46,9 +47,9 @@ def test_the_error_reports_where_the_setting_is_written(tmp_path: Path) -> None:
 def test_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_reported(
     tmp_path: Path,
 ) -> None:
-    (found,) = problems(tmp_path, "[lighthouse]\nheartbeat_timeout_s = 90\n[semi_sync]\nnum_islands = 2\n")
+    (found,) = problems(tmp_path, "[lighthouse]\nheartbeat_timeout_s = 300\n[semi_sync]\nnum_islands = 2\n")
     assert found.startswith(
-        "FILE:2: lighthouse.heartbeat_timeout_s: (90 s) must be less than transport.exchange_timeout_s (90 s)"
+        "FILE:2: lighthouse.heartbeat_timeout_s: (300 s) must be less than transport.exchange_timeout_s (300 s)"
     )
     config = RunConfig()
     told = list(timeouts(config))
@@ -105,6 +106,8 @@ def test_a_time_out_of_the_exchange_that_is_not_below_those_inside_the_island_is
 
 def test_the_quickstart_trains_with_it_and_reports_what_is_not_used() -> None:
     resolved = load_config(QUICKSTART, ["--semi_sync.method", "sync", "--semi_sync.num_islands", "2"])
+    assert resolved.notes == []
+    resolved = load_config(QUICKSTART, ["--semi_sync.method", "sync", "--semi_sync.outer.lr", "1"])
     assert any("[semi_sync.outer] is not used" in note for note in resolved.notes)
 
 

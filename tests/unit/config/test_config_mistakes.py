@@ -35,7 +35,7 @@ ONE_MISTAKE = {
         "again",
     ),
     "a checkpoint to begin with, and none to be loaded": (
-        '[checkpoint]\ninitial_load_path = "seed"',
+        '[checkpoint]\ninitial_load_path = "seed"\nenable = false',
         "FILE:2: checkpoint.initial_load_path: needs checkpoint.enable = true: nothing is loaded without it",
     ),
     "workers of two kinds": (
@@ -271,7 +271,7 @@ ONE_MISTAKE = {
     "rate too low for a message": (
         "[transport]\nmax_rate = 0.001",
         "FILE:2: transport.max_rate: (0.001 Mbit/s) is too low: at that rate, one message of 1 MiB takes longer than "
-        "transport.exchange_timeout_s (90.0 s); raise one of them",
+        "transport.exchange_timeout_s (300.0 s); raise one of them",
     ),
     "retired key": (
         "[optimizer]\nearly_step_in_backward = true",

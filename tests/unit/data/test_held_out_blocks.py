@@ -1,16 +1,12 @@
 """New runs hold out blocks from the whole of each source, and stored runs keep its end."""
 
-import json
-
 import numpy as np
 import pytest
 
 from tests.helpers.hub_requests import Talker, a_hub, a_run, commit
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
-from torchtitan_diloco.config.folders import island_folder
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.reading.held_out import split
-from torchtitan_diloco.data.reading.run_sources import held_out_placement
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.identity import HELD_OUT_FROM
@@ -59,20 +55,13 @@ def test_every_part_of_a_huge_source_has_its_share():
 
 
 @pytest.mark.parametrize("stored, expected", [({}, "end"), ({"held_out_from": "blocks"}, "blocks")])
-@pytest.mark.parametrize("evidence", ["origin", "another island's ledger"])
-def test_an_island_without_a_checkpoint_follows_the_run(tmp_path, stored, expected, evidence):
-    config = RunConfig()
-    config.job.dump_folder = str(tmp_path)
-    config.data.held_out = 0.1
-    assert held_out_placement(config) == "blocks"
-    if evidence == "origin":
-        ModelRecord({}, {"data": {"held_out": 0.1, **stored}}).write(tmp_path / "step-4")
-        config.checkpoint.initial_load_path = str(tmp_path / "step-4")
-    else:
-        other = island_folder(config).with_name("island-3")
-        other.mkdir(parents=True)
-        (other / "ledger.jsonl").write_text(json.dumps({"kind": "start", **stored}) + "\n")
-    assert held_out_placement(config) == expected
+def test_a_run_from_other_weights_holds_out_the_samples_that_those_have_not_seen(tmp_path, stored, expected):
+    ModelRecord({}, {"data": {"held_out": 0.1, **stored}}).write(tmp_path / "step-4")
+    file = tmp_path / "run.toml"
+    file.write_text('data.sources = [{ path = "corpus" }]')
+    assert load_config(file).config.data.held_out_from == "blocks"
+    resolved = load_config(file, {"checkpoint.initial_load_path": str(tmp_path / "step-4")})
+    assert resolved.config.data.held_out_from == expected
 
 
 def test_a_hub_refuses_other_held_out_samples_even_as_an_amendment(tmp_path):

@@ -47,7 +47,7 @@ def build(corpus_dir: Path, tokenizer_dir: Path) -> Callable[..., CorpusDataLoad
         others: tuple[DataSource, ...] = (),
         **fields: object,
     ):
-        first = DataSource(path=path, prepare_from=prepare_from, present=present)
+        first = DataSource(path=path, prepare_from=prepare_from, present=present, bos="always")
         config = CorpusDataLoader.Config(sources=[first, *others], **fields)
         return config.build(
             dp_world_size=ranks,
@@ -174,7 +174,7 @@ def test_resume_in_the_second_epoch_of_twenty_samples_reads_exactly_what_is_left
     file = tmp_path / "run.toml"
     file.write_text(
         f'[model]\nhf_assets_path = "{tokenizer_dir}"\n[training]\nseq_len = {SEQ_LEN}\nlocal_batch_size = 1\n'
-        f'[[data.sources]]\npath = "{tmp_path}/corpus-{count}"\n'
+        f'[[data.sources]]\npath = "{tmp_path}/corpus-{count}"\n[data]\nheld_out = 0\n'
     )
     config = trainer_config(load_config(file, ["--training.dataloader.num_workers", str(workers)]))
     tokenizer = config.tokenizer.build(tokenizer_path=config.hf_assets_path)

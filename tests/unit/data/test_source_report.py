@@ -29,6 +29,8 @@ def run_file(tmp_path, tokenizer_dir, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def write(sources: dict[str, float], more: str = "", length: str = "steps = 10") -> str:
+        if "held_out" not in more:  # so that the numbers of epochs are round
+            more = f"data.held_out = 0\n{more}"
         tables = ", ".join(f'{{path = "{path}", weight = {weight}}}' for path, weight in sources.items())
         Path("run.toml").write_text(
             f'model = {{flavor = "debugmodel", hf_assets_path = "{tokenizer_dir}"}}\n'
@@ -85,9 +87,9 @@ def test_epochs_follow_weights_the_budget_and_the_held_out_share(run_file):
 @pytest.mark.parametrize(
     "overrides, epochs",
     [
-        ("--semi_sync.overlap 1", 3),
-        ("--semi_sync.overlap 1 --data.assignment elastic", 2),
-        ("", 2),  # the shards rotate among the islands
+        ("--semi_sync.overlap 1 --data.assignment shards", 3),
+        ("--semi_sync.overlap 1", 2),
+        ("--data.assignment shards", 2),  # the shards rotate among the islands
         ("--semi_sync.method none", 1.5),  # each island reads all shards, for a model of its own
     ],
 )
@@ -113,7 +115,10 @@ def test_islands_may_have_only_sources_of_their_own(run_file):
     write_sequences("b/web", 5)
     tables = (f'{{id = {i}, data.sources = [{{path = "{name}/web"}}]}}' for i, name in enumerate("ab"))
     assert uses(run_file({}, f"islands = [{', '.join(tables)}]")) == [("a/web", 0.5, 0.5), ("b/web", 0.5, 2)]
-    assert uses("run.toml", "--semi_sync.overlap 1") == [("a/web", 0.5, 1), ("b/web", 0.5, 4)]
+    assert uses("run.toml", "--semi_sync.overlap 1 --data.assignment shards") == [
+        ("a/web", 0.5, 1),
+        ("b/web", 0.5, 4),
+    ]
 
 
 def test_validate_names_damaged_and_absent_token_files(run_file, capsys):

@@ -66,10 +66,12 @@ def test_documents_begin_with_bos_as_the_export_will_say(bos, adds, count):
 
 @pytest.mark.parametrize("key, value", [("format", "file"), ("bos", "tokenizer"), ("text_key", "body")])
 def test_an_option_that_cannot_take_effect_is_refused(key, value):
-    open_samples(source(), BUNDLED, 16)
+    earlier = source(bos="always")
+    open_samples(earlier, BUNDLED, 16)
+    open_samples(source(), BUNDLED, 16)  # the defaults accept any corpus
     with pytest.raises(UserError, match=f"data.sources.{key}: the corpus") as caught:
         open_samples(source(**{key: value}), BUNDLED, 16)
-    assert f'set {key} = "{getattr(source(), key)}"' in str(caught.value)
+    assert f'set {key} = "{getattr(earlier, key)}"' in str(caught.value)
     with pytest.raises(UserError, match="give another folder"):
         prepare(["book.md"], BUNDLED, 16, "corpus", **{key.replace("format", "input_format"): value})
     Path("run.toml").write_text(f'data.sources = [{{path = "corpus", {key} = "{value}"}}]')

@@ -207,8 +207,8 @@ def test_a_run_that_has_changed_a_setting_is_continued_regardless_of_the_file(
     (tmp_path / "now.toml").write_text(config.format(every, 2))
     with pytest.raises(UserError, match=r"with other settings \(semi_sync.fragments was 1, is 2\)"):
         decide(folder, load_config(tmp_path / "now.toml").config, fresh=False)
-    (tmp_path / "now.toml").write_text(config.format(every, 1) + "outer.fade_ratio = 0.5")
-    with pytest.raises(UserError, match=r"fade_ratio was 0.2, is 0.5.*make a branch"):
+    (tmp_path / "now.toml").write_text(config.format(every, 1) + "outer.fade_ratio = 0.2")
+    with pytest.raises(UserError, match=r"fade_ratio was 0.5, is 0.2.*make a branch"):
         decide(folder, load_config(tmp_path / "now.toml").config, fresh=False)
 
 

@@ -174,6 +174,6 @@ def test_islands_must_average_the_same_tensors():
 @pytest.mark.parametrize("method", ["gossip", "sync"])
 def test_a_method_that_cannot_average_refuses_only_the_explicit_value(method):
     settings = {"semi_sync.method": method, "semi_sync.num_islands": 2}
-    assert run_config(settings).island.buffers == "auto"
+    assert run_config(settings).island.buffers == "outer_step"
     with pytest.raises(UserError, match=rf'island\.buffers.*"average" is not supported with .*"{method}"'):
         run_config(settings | {"island.buffers": "average"})

@@ -283,8 +283,8 @@ def test_a_probation_piles_up_no_progress_and_allows_a_usual_gap(
     assert audit_run([tmp_path]).problems == []
 
 
-def test_the_guard_is_tested_and_measured_with_the_editions_outer_step(tmp_path):
+def test_the_guard_is_tested_and_measured_with_the_default_outer_step(tmp_path):
     file = tmp_path / "run.toml"
-    file.write_text("job.edition = 2" + SHORT)
+    file.write_text(SHORT)
     config = load_config(file).config
     assert {key: get(config, f"semi_sync.{key}") for key in ADAPTIVE} == ADAPTIVE

@@ -84,7 +84,7 @@ def test_an_unknown_gpu_needs_a_time_min(submit):
 
 def test_an_island_that_joins_later_has_a_shortest_job_too(submit, capsys):
     joins = RUN.replace('"diloco", num_islands = 2', '"decoupled", num_islands = 1')
-    joins += 'job.edition = 2\ntraining.tokens = "20B"\ndata.sources = [{ path = "data/kjv" }]\n'
+    joins += 'training.tokens = "20B"\ndata.sources = [{ path = "data/kjv" }]\n'
     joins += "islands = [{ id = 0 }, { id = 1 }]\n"
     Path("run.toml").write_text(joins)
     Path("both.toml").write_text(joins.replace("num_islands = 1", "num_islands = 2"))

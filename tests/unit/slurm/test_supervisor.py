@@ -368,8 +368,8 @@ def test_a_job_that_requeues_itself_continues_if_its_time_ends_while_the_hub_is_
 @pytest.mark.parametrize(
     "settings, limit_s",
     [
-        ("", 1800),
-        ("--comm.train_timeout_seconds 300", 3600),
+        ("", 3600),
+        ("--comm.train_timeout_seconds 100", 1800),
         ("--comm.init_timeout_seconds 2000", 4000),
         ("--island.stuck_after_s 0", 0),
         ('--data.sources [{"path":"new","prepare_from":"bundled:kjv"}]', 0),

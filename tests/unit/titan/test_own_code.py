@@ -36,7 +36,7 @@ from sums import data, training
 
 pytestmark = pytest.mark.ci
 ISLAND = Path("outputs/run/island-0")
-TWO = 'job = {edition = 2, base = "team:config"}\nsemi_sync = {method = "diloco", num_islands = 2}\n'
+TWO = 'job = {base = "team:config"}\nsemi_sync = {method = "diloco", num_islands = 2}\n'
 CORPUS = """
 [[data.sources]]
 path = "corpus"

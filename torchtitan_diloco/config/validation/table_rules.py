@@ -4,7 +4,6 @@ import json
 import os
 from collections.abc import Callable, Iterator
 
-from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.schema.ranges import shards
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.standalone import mirror
@@ -48,10 +47,11 @@ def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
 
 
 def _options_without_input(config: RunConfig) -> Iterator[Broken]:
-    default = DataSource(path="")
+    # A run folder's config.toml spells out the defaults that its run began with.
+    defaults = {"text_key": ("text",), "format": ("auto",), "bos": ("auto", "always")}
     for i, source in enumerate(config.data.sources):
-        for name in ("text_key", "format", "bos"):
-            if not source.prepare_from and getattr(source, name) != getattr(default, name):
+        for name, accepted in defaults.items():
+            if not source.prepare_from and getattr(source, name) not in accepted:
                 yield (
                     (f"data.sources[{i}].{name}",),
                     "applies only to prepare_from; set that, or remove this key",

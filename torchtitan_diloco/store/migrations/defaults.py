@@ -95,7 +95,7 @@ def with_edition_of_file(defaults: Settings, edition: int | None) -> dict[str, A
 
 
 def _not_compared_of_edition_2(*, has_hub: bool) -> dict[str, Any]:
-    return {"checkpoint.keep_latest_k": 2 if has_hub else 3, "data.sources.bos": "tokenizer"}
+    return {"checkpoint.keep_latest_k": 2 if has_hub else 3, "data.sources.bos": "auto"}
 
 
 def _averages_buffers(compared: Settings, outer: Settings) -> bool:

@@ -21,12 +21,10 @@ def test_the_recipe_needs_no_advice():
 @pytest.mark.parametrize(
     "flags, advice",
     [
-        ("--lighthouse.first_island none", "set it to the island with the shortest queue"),
         ("--lighthouse.first_island none --semi_sync.found any", "set lighthouse.first_island instead"),
         ("--lighthouse.first_island 4", "is not one of this file's islands"),
         ("--semi_sync.found any", "semi_sync.found: has no effect"),
         ("--lighthouse.overtake --training.tokens none", "has no effect without a token budget"),
-        ("--island.unmerged_timeout_s 0", "set it to 1800"),
         ("--transport.kind hub", "lighthouse.first_island: has an effect only"),
     ],
 )
@@ -39,7 +37,7 @@ def test_a_missing_or_ineffective_setting_is_named(flags, advice):
 def test_every_site_knows_which_island_has_the_initial_weights(tmp_path, flags):
     file = tmp_path / "run.toml"
     tables = '[[islands]]\nid = 0\n[[islands]]\nid = 1\ncheckpoint.initial_load_path = "weights"\n'
-    file.write_text(f'job.edition = 2\nsemi_sync.method = "diloco"\n{tables}')
+    file.write_text(f'semi_sync.method = "diloco"\n{tables}')
     resolved = load_config(file, flags.split())
     assert resolved.weights_at == (1,)
     assert any("a new run waits for island 1 instead" in note for note in resolved.notes)

@@ -24,7 +24,7 @@ from torchtitan_diloco.cli import dispatch
 )
 def test_validate_warns_about_high_momentum_with_a_short_interval(text, warns, tmp_path, capsys):
     file = tmp_path / "run.toml"
-    file.write_text(f'[model]\nname = "llama3"\n[semi_sync]\nnum_islands = 2\n{text}')
+    file.write_text(f'[model]\nname = "llama3"\n[semi_sync]\nnum_islands = 2\nouter.adaptive = false\n{text}')
     assert dispatch(["validate", str(file)]) == 0
     assert ("note: semi_sync.outer.momentum" in "".join(capsys.readouterr())) == warns
 

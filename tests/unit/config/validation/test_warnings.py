@@ -10,11 +10,11 @@ from torchtitan_diloco.outer.codec.registry import make_codec
 
 NO_EFFECT = {
     "feedback of what loses nothing": (
-        "[semi_sync.codec]\nerror_feedback = true",
+        '[semi_sync.codec]\nwire = "fp32"\nerror_feedback = true',
         'semi_sync.codec.error_feedback: has no effect with semi_sync.codec.wire = "fp32", which loses nothing',
     ),
     "rounding of what does not round": (
-        '[semi_sync.codec]\nrounding = "stochastic"',
+        '[semi_sync.codec]\nwire = "fp32"\nrounding = "stochastic"',
         'semi_sync.codec.rounding: has no effect with semi_sync.codec.wire = "fp32", which does not round',
     ),
     "decay without feedback": (

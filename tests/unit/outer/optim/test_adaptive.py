@@ -119,7 +119,7 @@ def test_files_and_the_hub_refuse_a_fade_out_of_range(ratio):
 
 
 def test_a_fade_without_the_adaptive_step_is_not_ignored_silently():
-    notes = load_config(QUICKSTART, [f"--{FADE_SETTING}=0.5"]).notes
+    notes = load_config(QUICKSTART, [f"--{FADE_SETTING}=0.5", f"--{SETTING}=false"]).notes
     assert any(f"{FADE_SETTING}: has no effect without {SETTING}" in note for note in notes)
 
 
@@ -170,8 +170,10 @@ def test_a_setting_that_the_adaptive_step_would_ignore_is_refused(key, value):
 def test_the_setting_alone_brings_its_own_rate_and_momentum(tmp_path):
     (file := tmp_path / "run.toml").write_text("[semi_sync.outer]\nadaptive = true\n")
     outer = lambda *flags: load_config(file, flags).config.semi_sync.outer
-    assert outer() == OuterConfig(adaptive=True, lr=0.8, momentum=0.3)
-    assert outer("--semi_sync.outer.lr", "1") == OuterConfig(adaptive=True, lr=1.0, momentum=0.3)
+    assert outer() == OuterConfig(adaptive=True, lr=0.8, momentum=0.5, fade_ratio=0.5)
+    assert outer("--semi_sync.outer.lr", "1") == OuterConfig(
+        adaptive=True, lr=1.0, momentum=0.5, fade_ratio=0.5
+    )
     assert outer(f"--{SETTING}=false") == OuterConfig()
     notes = load_config(file, ["--semi_sync.outer.momentum", "0.9"]).notes
     assert any(f"is high for {SETTING}" in note for note in notes)
