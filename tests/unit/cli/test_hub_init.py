@@ -347,7 +347,7 @@ def test_the_backup_includes_rclones_configuration(tmp_path_factory, monkeypatch
 @pytest.mark.parametrize(
     "old, new, words, message",
     [
-        (HUB, '[hub]\nkey = "hub.key"\n', "", 'add tokens = "tokens.toml", cert = "hub.pem", key = "hub.key", bind = "0.0.0.0:29520"'),
+        (HUB, '[hub]\nkey = "k"\n', "", 'add tokens = "tokens.toml", cert = "hub.pem", key = "k", bind = "0.0.0.0:29520"'),
         ('urls = ["https://hub.example.org:29520"]', "", "", "names no hub"),
         ("https://", "http://", "", "must begin with https://"),
         ("hub.example.org", "0.0.0.0", "", "transport.urls"),

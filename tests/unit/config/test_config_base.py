@@ -15,12 +15,12 @@ cpu.install()
 
 from torchtitan.trainer import Trainer  # noqa: E402
 
-from torchtitan_diloco.config import defaults
+from torchtitan_diloco.config import defaults  # noqa: E402
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml  # noqa: E402
 from torchtitan_diloco.config.schema import catalog, titan_names  # noqa: E402
 from torchtitan_diloco.config.schema.catalog import bases  # noqa: E402
-from torchtitan_diloco.config.schema.fields import get, put
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.fields import get, put  # noqa: E402
+from torchtitan_diloco.config.schema.run import RunConfig  # noqa: E402
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS  # noqa: E402
 from torchtitan_diloco.errors import UserError  # noqa: E402
 from torchtitan_diloco.titan.generate_catalog import base_config, make_table, without_hardware  # noqa: E402

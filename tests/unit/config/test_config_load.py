@@ -313,7 +313,8 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
         ("", 'training.dataset = "c4_test" is read by TorchTitan\'s own loader, which keeps no ledger'),
         ('[semi_sync]\nmethod = "none"\nnum_islands = 2', "the 2 islands train on their own"),
         (
-            "[semi_sync]\nnum_islands = 2\noverlap = 1\n[data]\nshared = false\nassignment = 'shards'\n[[data.sources]]\npath = 'x'",
+            "[semi_sync]\nnum_islands = 2\noverlap = 1\n[data]\nshared = false\nassignment = 'shards'\n"
+            "[[data.sources]]\npath = 'x'",
             "an island reads only one shard in 2 (semi_sync.num_islands), even of a source that no other island has",
         ),
     ],

@@ -1,4 +1,4 @@
-"""`job.edition` supplies only what the run supports and the user has left open."""
+"""The defaults supply only what the run supports and the user has left open."""
 
 from pathlib import Path
 
@@ -9,9 +9,14 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import recipes
 from torchtitan_diloco.config import defaults, support
 from torchtitan_diloco.config.load import ConfigError, agreement, load_config, to_toml
-from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.schema.fields import get, keys
+from torchtitan_diloco.config.schema.markers import SAME_UPDATE
+from torchtitan_diloco.config.schema.outer import OuterConfig
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.traits import TRANSPORTS, TransportTraits
+from torchtitan_diloco.config.validation.consistency import LOCKSTEP, must_agree
 from torchtitan_diloco.config.validation.tuning import interval_notes
+from torchtitan_diloco.store.migrations.defaults import defaults_of
 
 SHORT = """
 model.name = "llama3"
@@ -26,9 +31,9 @@ def empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def load(flags="", text=SHORT, number=2):
+def load(flags="", text=SHORT):
     Path("run.toml").write_text(text)
-    return load_config("run.toml", [f"--job.edition={number}"] * bool(number) + flags.split())
+    return load_config("run.toml", flags.split())
 
 
 def warnings(resolved):
@@ -44,25 +49,62 @@ def test_a_short_hub_file_starts_alone_and_shows_the_origin(capsys):
         "tokens.toml",
     )
     assert config.semi_sync.keep_pace and config.semi_sync.outer.adaptive
-    assert dispatch(["validate", "run.toml", "--all", "--job.edition=2", *HUB.split()]) == 0
+    assert dispatch(["validate", "run.toml", "--all", *HUB.split()]) == 0
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
-    assert {'data.assignment = "elastic" edition 2', 'data.sources[0].bos = "tokenizer" edition 2'} <= set(
-        lines
+    assert 'data.assignment = "elastic" default' in lines
+
+
+def test_a_file_needs_no_key_for_the_good_defaults():
+    config = load().config
+    assert config.checkpoint.enable and config.semi_sync.apply == "rebase"
+    assert load("--job.edition 2").config == config
+
+
+@pytest.mark.parametrize(
+    "more", ["job.edition = 1", "fault_tolerance = { enable = true, semi_sync_method = 'diloco' }"]
+)
+def test_edition_1_has_the_earlier_mathematics_and_data_but_todays_safety(more):
+    resolved = load(text=f"{SHORT}{more}")
+    config = resolved.config
+    assert config.semi_sync.outer == OuterConfig(adaptive=False, lr=0.7, momentum=0.9, fade_ratio=0.2)
+    assert (config.semi_sync.codec.wire, config.semi_sync.apply) == ("fp32", "overwrite")
+    assert (config.data.assignment, config.data.held_out, config.data.sources[0].bos) == (
+        "shards",
+        0,
+        "always",
     )
+    assert config.checkpoint.keep_latest_k == 10
+    assert config.checkpoint.enable and config.lighthouse.heartbeat_timeout_s == 60
+    assert resolved.origins["semi_sync.apply"] == "default of edition 1"
+    assert load("--semi_sync.outer.adaptive", f"{SHORT}{more}").config.semi_sync.outer.momentum == 0.3
 
 
-def test_a_file_without_an_edition_has_the_keys_own_defaults():
-    config = load(HUB, number=None).config
-    assert [key for key in defaults.KEYS if get(config, key) != get(RunConfig(), key)] == []
-    assert config.data.sources[0].bos == "always"
+@pytest.mark.parametrize("key", defaults.AUTO_KEYS)
+@pytest.mark.parametrize("method", ["diloco", "gossip"])
+def test_auto_means_the_default(key, method):
+    flags = f"--semi_sync.method {method}"
+    assert load(f"{flags} --{key} auto").config == load(flags).config
 
 
-def test_the_model_the_inner_optimizer_and_the_schedule_are_the_users():
-    assert not [
-        key
-        for key in defaults.KEYS
-        if key.startswith(("model.", "optimizer.", "lr_scheduler.", "training.", "loss."))
-    ]
+def test_a_run_keeps_the_default_of_each_key_that_islands_share_an_update_or_their_data_by():
+    same_update = {
+        key for key in keys() if LOCKSTEP.get(key.partition(".")[0], LOCKSTEP.get(key)) == SAME_UPDATE
+    }
+    agreed = {key for key in keys() if must_agree(key) and not key.startswith("transport.")}
+    assert same_update and agreed | same_update <= set(defaults.KEPT_KEYS)
+
+
+def test_earlier_runs_have_a_value_for_each_kept_key():
+    """A new kept key needs the value that describes the runs from before it, in store/migrations."""
+    assert load().defaults.values.keys() == defaults_of({}, {}).keys()
+
+
+def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
+    monkeypatch.setitem(TRANSPORTS, "pigeon", TransportTraits(hub_link=True))
+    config = RunConfig()
+    config.transport.kind = "pigeon"
+    defaults.fill([config], [()], {})
+    assert config.semi_sync.apply == "rebase" and not config.semi_sync.keep_pace
 
 
 @pytest.mark.parametrize(
@@ -90,7 +132,7 @@ def test_the_model_the_inner_optimizer_and_the_schedule_are_the_users():
 def test_a_choice_is_kept_also_in_the_run_folders_copy(flags, key, value):
     config = load(flags).config
     assert get(config, key) == value
-    assert load(text=to_toml(config), number=None).config == config
+    assert load(text=to_toml(config)).config == config
 
 
 def test_islands_agree_although_one_has_its_own_settings():
@@ -106,7 +148,7 @@ def test_a_site_can_be_added_since_the_data_is_elastic():
 
 @pytest.mark.ci
 @pytest.mark.parametrize("name", recipes())
-def test_every_recipe_accepts_the_edition_without_a_warning(name):
+def test_every_recipe_loads_without_a_warning(name):
     assert warnings(load(text=recipes()[name])) == set()
 
 
@@ -119,10 +161,10 @@ def test_no_valid_combination_gains_an_error_or_a_warning(method, text):
         for example in ("", *(feature.example for feature in support.FEATURES)):
             flags = f"--semi_sync.method {method} --transport.kind {route.kind} {route.flags} {example}"
             try:
-                before = load(flags, text, number=1)
+                before = load(f"{flags} --job.edition 1", text)
             except ConfigError:
                 continue
-            # The edition keeps pace, but cannot choose the token budget which that calls for.
+            # The defaults keep pace, but cannot choose the token budget which that calls for.
             gained = warnings(load(flags, text)) - warnings(before)
             assert all("set training.tokens" in each for each in gained), flags
             checked += 1
@@ -161,19 +203,14 @@ def test_a_lone_island_may_have_any_interval():
 
 
 @pytest.mark.parametrize("flags", ["", HUB])
-def test_a_new_cluster_run_gets_one_note(flags):
-    def noted(number):
-        found = findings.check(load(f"{flags} --semi_sync.sync_every 20", number=number))
-        return [each.key for each in found if each.severity == "note"]
-
-    assert noted(None) == ["job.edition"]
-    assert noted(2) == []
-    assert "semi_sync.outer.momentum" in noted(1) and "job.edition" not in noted(1)
+def test_a_new_cluster_run_gets_no_note(flags):
+    found = findings.check(load(f"{flags} --semi_sync.sync_every 20"))
+    assert [each for each in found if each.severity == "note"] == []
 
 
-@pytest.mark.parametrize("number", [None, 2])
-def test_a_sites_own_folder_and_source_are_no_error_elsewhere(number):
+@pytest.mark.parametrize("edition, bos", [(1, "always"), (2, "auto")])
+def test_a_sites_own_folder_and_source_are_no_error_elsewhere(edition, bos):
     own = 'job.dump_folder = "$ONLY_THERE/runs", data.sources = [{ path = "corpus", prepare_from = "bundled:kjv" }]'
-    resolved = load(text=SHORT.replace("nodes = 2", own), number=number)
+    resolved = load(f"--job.edition {edition}", SHORT.replace("nodes = 2", own))
     assert [each for each in findings.check(resolved) if each.severity == "error"] == []
-    assert ("islands[1].data.sources[0].bos" in resolved.from_edition) == bool(number)
+    assert resolved.config.islands[1].settings["data.sources"][0].bos == bos
