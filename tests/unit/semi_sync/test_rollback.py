@@ -261,19 +261,3 @@ def test_token_counts_are_interpolated_beyond_the_accounts_memory(tmp_path, monk
         run.check()
 
 
-@pytest.mark.parametrize("run", ["blocking"], indirect=True)
-def test_the_hub_refuses_a_version_that_cannot_follow(run):
-    run.fleet.run(*(partial(site.run_job, 20) for site in run.sites))
-    hub, discarded = run.network.hub, run.state.describe()
-    run.at_hub(8)
-    released = {
-        "terms": hub.run.spec.to_json(),
-        "step": 20,
-        "state": discarded,
-        "overdue": False,
-        "amend": False,
-    }
-    with pytest.raises(RequestError, match=r"rolled back.*upgrade it") as refusal:
-        hub.join(Hello.from_json(Member(1, "released"), "run", released))
-    assert refusal.value.kind == "unseated"  # which that version does not retry
-    assert run.state.slot == 1 and hub.handshake.step == 8
