@@ -110,7 +110,8 @@ class Harness:
         assert answer.status < 500 and EPOCH.encode() in answer.headers
         if answer.status >= 400:
             said = json.loads(answer.body)
-            assert said["error"] and said["kind"] in ("malformed", "refused", "stranger", "gone")
+            kinds = ("malformed", "refused", "stranger", "gone", "other_run", "other_release", "busy")
+            assert said["error"] and said["kind"] in kinds  # "busy" answers a join without a protocol number
             assert facts(hub) == before
         hub.tick()
         hub.handshake.snapshots.tidy()

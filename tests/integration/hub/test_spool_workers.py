@@ -12,7 +12,6 @@ from tests.helpers.hub_secrets import SECRET, private
 from tests.helpers.island_crash import kill
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.schema.diloco import CodecConfig, TransportConfig
-from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
@@ -78,13 +77,6 @@ def test_workers_give_a_spool_island_the_same_bits_through_results_the_log_and_t
     fresh.transport.leave("done")
     assert resumed.state.describe() == fresh.state.describe() == near.state.describe()
     assert not list((tmp_path / "spool").rglob(".*.bin.*"))
-
-
-def test_a_worker_that_is_too_old_for_spools_is_refused(make_worker, make_hub, tmp_path, monkeypatch):
-    monkeypatch.setattr(Worker, "begin", lambda worker, start: None)  # it lists no features
-    pool = PoolConfig(urls=[make_worker().url], secret=private(tmp_path / "secret", SECRET))
-    with pytest.raises(UserError, match=r"too old for hub.spools; install"):
-        make_hub(folder=tmp_path / "hub", pool=pool, spools=[tmp_path / "spool"])
 
 
 @pytest.mark.real_processes

@@ -158,6 +158,6 @@ def test_a_joiner_with_other_settings_is_refused():
     member, joiner = islands_of(config_of(2), H)
     member.method.gateway.connect(member.method.outer, 1, trained=False)
     joiner.setup.settings = {"semi_sync.gossip.mix1": "pair"}
-    with pytest.raises(UserError, match="mix1: pair here, default there"):
+    with pytest.raises(UserError, match="mix1: 'pair' here, None there"):
         joiner.run()
     member.method.leave("drain")

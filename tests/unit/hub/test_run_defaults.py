@@ -19,6 +19,8 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import OtherDefaults
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.run_terms import fetch_terms
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.store.hub_terms import stored_terms
@@ -90,3 +92,19 @@ def test_a_longer_run_keeps_its_defaults_and_serves_them(tmp_path: Path) -> None
         terms = fetch_terms(config)["terms"]
     assert terms["settings"]["training.steps"] == 16
     assert terms["defaults"] == stored_terms(tmp_path)["defaults"] == OF_RUN.values
+
+
+def test_a_link_that_passes_on_only_kind_and_reason_gets_the_defaults_too() -> None:
+    def plain(problem: Problem) -> RequestError:
+        return RequestError(problem.kind, problem.error)
+
+    with serving(None) as hub:
+        with island_at(hub.url, defaults=OF_RUN) as first:
+            first.join()
+        with (
+            mock.patch.object(Problem, "as_error", plain),
+            island_at(hub.url, incarnation="b", **NEW_SITE) as site,
+            pytest.raises(OtherDefaults) as raised,
+        ):
+            site.join()
+    assert raised.value.defaults == OF_RUN.as_begun()

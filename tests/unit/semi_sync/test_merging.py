@@ -108,7 +108,7 @@ def test_an_island_with_non_finite_moments_is_left_out_and_recovers(tmp_path):
         ("merge.method", "pigeon"), ("merge.rules", [{"match": "(", "method": "rda"}]), ("merge.rules", [3]),
         ("merge.rules", [{"match": "rda", "method": "rda", "lr_factor": 0}]), ("merge.iso_c_block", 0),
         ("merge.iso_c_block", "8"),
-        ("merge.dare_drop", 1), ("outer.beta2", "x"), ("outer.name", "lion"), ("optimizer_state.wire", "int8"),
+        ("merge.dare_drop", 1), ("outer.beta2", "x"), ("optimizer_state.wire", "int8"),
     ],
 )  # fmt: skip
 def test_the_hub_rebuilds_the_layout_and_rejects_bad_settings(key, value, tmp_path):

@@ -12,10 +12,7 @@ from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.checkpoint.rollbacks import read_snapshot, write_request
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.observe.requests import ask, asked
-from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
 
 STEPS = 96
@@ -259,5 +256,3 @@ def test_token_counts_are_interpolated_beyond_the_accounts_memory(tmp_path, monk
         run.clock.at(100, partial(run.at_hub, 22))
         run.fleet.run()
         run.check()
-
-

@@ -34,8 +34,10 @@ from torchtitan_diloco.net.hub_protocol import (
     TakeState,
     Wait,
 )
+from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterState
@@ -206,7 +208,7 @@ class Session:
                 record_bytes=len(self._record),
                 defaults=self._hello.defaults.as_begun() if self.admitted else self._hello.defaults,
             )
-            reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
+            reply = self._join(request)
             self._last_response = time.monotonic()
             # A spool link makes up a wait until the hub's answer arrives.
             self.has_reached_hub |= not isinstance(reply, Wait) or reply.awaited is not Awaited.OTHER
@@ -247,6 +249,17 @@ class Session:
         for name, ranges in request.missing.items():
             path = request.at.get(name) or f"/state/{name}"
             self._connection.put(path, tensors[name].view(torch.uint8), ranges)
+
+    def _join(self, request: Join) -> JoinReply:
+        try:
+            reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
+        except RequestError as error:
+            # A plug-in's link need only pass on a refusal's kind and reason.
+            if error.kind == "other_defaults" and error.defaults is None:
+                terms = self._connection.ask("GET", "/terms", protocol=PROTOCOL).get("terms")
+                error.defaults = RunDefaults(terms["defaults"]).as_begun() if terms else None
+            raise
+        return reply
 
     def _can_request_bootstrap(self, founders: int | None) -> bool:
         """Whether reporting a timeout could let the hub bootstrap with the present islands.

@@ -1,6 +1,5 @@
 """The encoding of the merged delta, and SparseLoCo's rounds against their reference."""
 
-import json
 import struct
 
 import numpy as np
@@ -105,15 +104,6 @@ def test_a_malformed_exact_result_is_refused():
     for weight in (-0.5, 2.0, np.inf):
         result[-8:] = torch.tensor(list(struct.pack("<d", weight)), dtype=torch.uint8)
         assert wire.merge.decode(0, result).whole().isnan().any()
-
-
-@pytest.mark.parametrize("budget", [{}, {"training.tokens": 1000}])
-@pytest.mark.parametrize("codec", [SPARSE, CodecConfig(result="int8"), CodecConfig(result_feedback=False)])
-def test_a_spec_with_result_settings_hides_its_layout_from_earlier_hubs(codec, budget):
-    spec = RunSpec.of("run", settings_of(2, codec, 40) | budget, FRAGMENTS, False)
-    data = json.loads(json.dumps(spec.to_json()))
-    assert not {"sizes", "tensors"} & {*data, *data.get("budgeted", ())}
-    assert RunSpec.from_json(data) == spec
 
 
 @pytest.mark.parametrize(

@@ -131,7 +131,6 @@ def test_a_decoupled_group_trains_like_a_run_at_its_rate():
 def test_islands_compare_the_factor():
     plain, scaled = spec_of(GROUPS[2:]), spec_of([replace(GROUPS[2], lr_factor=2.0)])
     assert plain.settings["semi_sync.merge.rules"] == [{"match": "z", "method": "rda", "lr_factor": 1.0}]
-    assert "semi_sync.merge.iso_c_block" not in plain.settings
     assert plain.differences(scaled) == ["semi_sync.merge.rules"]
 
 

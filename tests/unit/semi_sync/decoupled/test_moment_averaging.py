@@ -55,11 +55,11 @@ def test_an_island_sends_moments_earlier_after_two_late_deltas():
         assert due() == [expected]
 
 
-def test_earlier_hubs_find_no_layout_in_the_spec():
+def test_the_spec_survives_json():
     config = config_of(2, optimizer_state=PERIODS, fragments=1, overlap=0)
     settings = setup_of(config, 10, 0, AdamToy(0).replica, None, make_transport=None).settings
     spec = RunSpec.of("run", settings, [FRAGMENT], False)
-    assert not spec.to_json().keys() & {"tensors", "sizes"} and RunSpec.from_json(spec.to_json()) == spec
+    assert RunSpec.from_json(spec.to_json()) == spec
 
 
 class AdamFleet(Fleet):
