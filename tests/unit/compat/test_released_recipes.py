@@ -1,5 +1,6 @@
 """A run that began with a released recipe resumes with today's, and `api.init` accepts the files that it wrote."""
 
+import tomllib
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,12 @@ from torchtitan_diloco.cli import init
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.islands import island_configs
-from torchtitan_diloco.config.schema.fields import items
+from torchtitan_diloco.config.schema.fields import as_data, items
 from torchtitan_diloco.config.validation import consistency
 from torchtitan_diloco.outer.amendments import differences
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.starting import length
+from torchtitan_diloco.store.migrations.defaults import defaults_of
 
 WITH_API = RELEASES[5:]
 FROZEN = RELEASES[6:]
@@ -36,10 +39,10 @@ def unpack(release: str) -> list[Path]:
     return recipes
 
 
-def compared(file: Path) -> dict[str, Any]:
+def compared(file: Path, defaults: RunDefaults | None = None) -> dict[str, Any]:
     """Return what each island's job compares with its run, and the settings that choose its folder and its corpora."""
     found = {}
-    for own in island_configs(load_config(file).config):
+    for own in island_configs(load_config(file, defaults=defaults).config):
         settings = consistency.agreement(own) | consistency.inner_settings(own)
         if own.semi_sync.traits.per_step:
             settings |= consistency.lockstep_agreement(own)
@@ -55,22 +58,40 @@ def tokenizers_by_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consistency, "run_tokenizer_digest", lambda config: config.model.hf_assets_path)
 
 
+def begun_with(file: Path) -> RunDefaults:
+    """Return the defaults of a run that its release has begun from this file."""
+    edition = tomllib.loads(file.read_text()).get("job", {}).get("edition", 1)
+    config = load_config(file, {"job.edition": edition}).config
+    recorded = {
+        name: as_data(getattr(config, name)) for name in ("job", "model", "training", "data", "semi_sync")
+    }
+    return RunDefaults(defaults_of(recorded, {}), Source.RUN)
+
+
+def changes(file: Path, *, has_begun: bool) -> list[str]:
+    """List the keys in which today's recipe differs from a release's ``file``."""
+    defaults = begun_with(file)
+    now = compared(init.RECIPES / file.name, defaults if has_begun else None)
+    return [key for key in differences(compared(file, defaults), now, ()) if not key.endswith(".bos")]
+
+
 @pytest.mark.usefixtures("tokenizers_by_path")
 @pytest.mark.parametrize("release", FROZEN)
-def test_no_recipe_changes_in_what_a_resume_compares(release: str) -> None:
-    """For other settings, add a recipe under a new name."""
-    changed = {
-        file.stem: differences(compared(file), compared(init.RECIPES / file.name), ())
-        for file in unpack(release)
-    }
+def test_a_begun_run_resumes_with_todays_recipe(release: str) -> None:
+    changed = {file.stem: changes(file, has_begun=True) for file in unpack(release)}
     assert {name: keys for name, keys in changed.items() if keys} == {}
+
+
+@pytest.mark.usefixtures("tokenizers_by_path")
+def test_a_new_run_of_a_papers_recipe_has_the_same_settings_as_in_0_9() -> None:
+    changed = [file.stem for file in unpack("b2b770fb") if changes(file, has_begun=False)]
+    assert changed == ["chat", "quickstart"]  # these use the defaults
 
 
 @pytest.mark.usefixtures("tokenizers_by_path")
 def test_the_comparison_finds_a_change_of_0_7() -> None:
     unpack(WITH_API[0])
-    name = "14b_decoupled.toml"
-    found = differences(compared(Path("recipes", name)), compared(init.RECIPES / name), ())
+    found = changes(Path("recipes/14b_decoupled.toml"), has_begun=False)
     assert "island 0: semi_sync.decoupled.max_staleness" in found
 
 

@@ -1,7 +1,5 @@
 """Files stored by each release, and plug-ins, give the values that they gave with that release."""
 
-import json
-import re
 import shutil
 import sys
 import time
@@ -18,9 +16,9 @@ from harness.settings import with_settings
 from tests.helpers.timeouts import HANG_S
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
+from torchtitan_diloco.api.repeats import is_trained
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import register_transport
 from torchtitan_diloco.findings.stored_run import run_findings
 from torchtitan_diloco.launcher.folder import RunFolder
@@ -110,22 +108,13 @@ def test_the_launcher_continues_a_stored_run(values: Any) -> None:
 
 
 @pytest.mark.ci
-def test_an_added_edition_is_refused_until_the_listed_keys_are_kept(
-    values: Any, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.parametrize("added", [{}, {"job.edition": 2}])
+def test_a_stored_run_resumes_from_its_own_short_file(values: Any, added: dict[str, Any]) -> None:
     file = Path("tiny.toml")
-    tables = with_settings(tomllib.loads(file.read_text()), {"job.edition": 2})
-    file.write_text(tomli_w.dumps(tables))
-    listed = []
-    for command in ("validate", "run", "slurm submit"):
+    file.write_text(tomli_w.dumps(with_settings(tomllib.loads(file.read_text()), added)))
+    for command in ("validate", "slurm submit"):
         options = ["--site", "cloud", "--slurm.ranks", "1", "--dry-run"] * ("slurm" in command)
-        assert dispatch([*command.split(), "tiny.toml", *options, "--training.steps", "12"]) == 2
-        listed.append(dict(re.findall(r"  (\S+) = (\S+)", capsys.readouterr().err)))
-    assert listed[0] == listed[1] == listed[2] and listed[0]["semi_sync.outer.adaptive"] == "false"
-    kept = {key: json.loads(text) for key, text in listed[0].items()}
-    tables["data"]["sources"][0]["bos"] = kept.pop("bos")
-    file.write_text(tomli_w.dumps(with_settings(tables, kept)))
-    assert dispatch(["validate", "tiny.toml"]) == 0, capsys.readouterr().err
+        assert dispatch([*command.split(), "tiny.toml", *options, "--training.steps", "12"]) == 0
     result = scenario.resume(file)
     assert_contains(plain(result), values["resume"], TRAINING_TOLERANCE)
     assert_contains(plain(result["losses"]), values["resume"]["losses"], 1e-4)
@@ -136,11 +125,20 @@ def test_a_stored_run_fits_its_own_file() -> None:
     assert list(run_findings(resolved, resolved.config, at_site=True, may_connect=False)) == []
 
 
-def test_a_stored_hub_alone_refuses_an_added_edition() -> None:
-    shutil.rmtree(scenario.RUN / "island-0")
-    resolved = load_config("tiny.toml", {"job.edition": 2})
-    with pytest.raises(UserError, match=r"semi_sync\.outer\.adaptive = false"):
-        require_stored_settings(resolved.config, resolved.from_edition)
+@pytest.mark.parametrize("purged", ["island-0", "syncer"])
+def test_a_checkpoint_or_a_hub_alone_gives_the_defaults_of_the_run(purged: str) -> None:
+    shutil.rmtree(scenario.RUN / purged)
+    config = load_config("tiny.toml").config
+    assert (config.semi_sync.outer.momentum, config.semi_sync.apply) == (0.9, "overwrite")
+    assert (config.data.held_out, config.data.sources[0].bos, config.checkpoint.keep_latest_k) == (
+        0,
+        "always",
+        10,
+    )
+
+
+def test_a_script_finds_that_its_run_is_trained() -> None:
+    assert is_trained(scenario.RUN, ["tiny.toml"])
 
 
 def test_a_stored_run_resumes_with_the_same_losses_and_parameters(values: Any) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers import islands
+from tests.helpers import islands, tiny
 from torchtitan_diloco.api.repeats import _is_same_run
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config import defaults
@@ -38,6 +38,11 @@ KEPT = {
 TIMEOUT = "comm.train_timeout_seconds"
 
 
+def train(resolved):
+    with tiny.single_rank():
+        islands.run_to_the_end(trainer_config(resolved))
+
+
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
     folder = tmp_path_factory.mktemp("trained")
@@ -48,7 +53,7 @@ def trained(tmp_path_factory):
         )
         Path("run.toml").write_text(FILE)
         resolved = load_config("run.toml", {"optimizer.beta2": 0.9})
-        islands.run_to_the_end(trainer_config(resolved))
+        train(resolved)
         Path("config.toml").write_text(to_toml(resolved.config))
     return folder
 
@@ -98,13 +103,13 @@ def test_the_file_wins_over_a_stored_default():
 
 def test_a_resumed_run_stores_the_same_defaults_again():
     before = load_config("run.toml").defaults
-    islands.run_to_the_end(trainer_config(load_config("run.toml", {"training.steps": 6})))
+    train(load_config("run.toml", {"training.steps": 6}))
     shutil.rmtree(CHECKPOINT)
     assert load_config("run.toml").defaults == before
 
 
 def test_a_damaged_checkpoint_leaves_the_defaults_to_the_one_before():
-    islands.run_to_the_end(trainer_config(load_config("run.toml", {"training.steps": 6})))
+    train(load_config("run.toml", {"training.steps": 6}))
     (CHECKPOINT.with_name("step-6") / "model_record.json").write_text("{")
     assert kept(load_config("run.toml")) == BEGUN
 
@@ -120,7 +125,6 @@ def test_a_branch_inherits_those_of_the_data_and_the_inner_optimizer():
 @pytest.mark.parametrize(
     "flags",
     [
-        "--semi_sync.method none",
         "--semi_sync.method local_sgd",
         "--semi_sync.method gossip --transport.kind gloo",
         "--semi_sync.method sync --transport.kind gloo",
@@ -143,7 +147,6 @@ def test_an_edition_that_cannot_apply_is_named():
 @pytest.fixture
 def launched(monkeypatch):
     """Make the stored run one of `run`, and return a function that gives the settings of its next start."""
-    Path("outputs/run/run.json").write_text("{}")
     folder = RunFolder(Path("outputs/run"))
     record = run_record(name="run", config_text="", data=DataIdentity(), ranks=[1], earlier=None, now=0.0)
     folder.write(Path("config.toml").read_text(), record)
