@@ -15,6 +15,7 @@ import pytest
 
 from tests.helpers.event_schema import COMMON, KINDS, OPTIONAL
 from tests.unit.compat.interface import (
+    RELEASES,
     REQUIRED,
     flags,
     hub_routes,
@@ -28,11 +29,20 @@ from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.schema import Site
 from torchtitan_diloco.train import import_trainer
 
-RELEASE = "b2b770fb"
+RELEASE = RELEASES[-1]
 API = recorded(RELEASE, "api")
 REMOVED_COMMANDS = {"syncer"}
 """The changelog gives the upgrade step for each."""
-UNDOCUMENTED = {"was_queued", "early_download", "guarded", "anew", "new_member", "pieces_of"}
+UNDOCUMENTED = {
+    "anew",
+    "early_download",
+    "guarded",
+    "is_other_run",
+    "lacking",
+    "new_member",
+    "pieces_of",
+    "was_queued",
+}
 """Members and arguments of supported classes that the docs never showed, and that may go or move."""
 
 
