@@ -140,7 +140,8 @@ def version_rows(found: dict[str, Any], place: str, has_gpus: bool) -> list[Row]
         return []
     if not has_gpus:
         return [Row("versions", "here", place, "ok", note)]
-    remedy = "run `torchtitan-diloco selftest` first, or install the tested pair (docs/guides/upgrading.md#tested-versions)"
+    page = "docs/reference/upgrading.md#tested-versions"
+    remedy = f"run `torchtitan-diloco selftest` first, or install the tested pair ({page})"
     return [Row("versions", "here", place, "warn", note, remedy)]
 
 
