@@ -46,7 +46,7 @@ REJOIN = (
     "--model.n_layers 8 --model.dim 384 --model.n_heads 8 --model.ffn_dim 1024 --training.steps 10000 "
     "--checkpoint.interval 10000 --lighthouse.heartbeat_timeout_s 60 --transport.kind hub --hub.result_log_size 0.01 "
     "--semi_sync.method decoupled --semi_sync.num_islands 1 --semi_sync.sync_every 4 --semi_sync.fragments 4 "
-    "--semi_sync.overlap 1 --job.edition 2 --validation.enable false"
+    "--semi_sync.overlap 1 --validation.enable false"
 )
 
 

@@ -144,7 +144,7 @@ GLOBAL_BATCHES = 8
 INTERVALS = (30, 150)
 SPLIT_TRIALS = 5
 SHIPPED = codec("int4") | {ADAPTIVE: True, OUTER_RATE: 0.8, MOMENTUM: 0.5, FADE: 0.5}
-"""The codec and the outer step of edition 2."""
+"""The default codec and outer step."""
 SPLIT_LADDERS = {RATE: (0.004, 0.007, 0.012, 0.02, 0.035), OUTER_RATE: (0.2, 0.3, 0.45, 0.6, 0.8, 1.1, 1.6)}
 
 

@@ -39,7 +39,6 @@ from torchtitan_diloco.titan import cpu
 
 STEPS = 1000
 SETTINGS = {
-    "job.edition": 2,
     "training.steps": STEPS,
     "training.local_batch_size": 16,
     "optimizer.name": "Muon",

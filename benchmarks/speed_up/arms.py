@@ -144,7 +144,7 @@ TUNED_FAST_FLEET = Arm("three speeds, Muon, tuned schedule", "ours", THREE_SPEED
 FAST_FLEET = Arm("three speeds, Muon", "ours", THREE_SPEEDS)
 LONG_INTERVAL_FLEET = replace(FLEET, name="the recipe's speeds, Muon, H = 60")
 FIXED_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fixed outer step")
-DEFAULT_STEP_FLEET = replace(FLEET, name="the recipe's speeds, Muon, the outer step without an edition")
+LOW_MOMENTUM_FLEET = replace(FLEET, name="the recipe's speeds, Muon, outer rate 0.8 and momentum 0.3")
 FREE_LINK_FLEET = replace(FLEET, name="the recipe's speeds, Muon, fp32 and an unlimited link", link=FREE_LINK)
 
 

@@ -16,7 +16,7 @@ CASES = [
     arms.MUON_FLEET,
     arms.LONG_INTERVAL_FLEET,
     arms.FIXED_STEP_FLEET,
-    arms.DEFAULT_STEP_FLEET,
+    arms.LOW_MOMENTUM_FLEET,
     arms.FREE_LINK_FLEET,
 ]
 """The fleets whose speed-up over `arms.MUON_ALONE` is measured."""

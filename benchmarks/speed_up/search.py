@@ -100,7 +100,7 @@ SEARCHES = {
     arms.FIXED_STEP_FLEET: Search(
         [{ADAPTIVE: False, MOMENTUM: 0.7}], OUTER_LADDERS, trials=7, after=arms.MUON_FLEET
     ),
-    arms.DEFAULT_STEP_FLEET: Search([OUTER_STEP], after=arms.MUON_FLEET),
+    arms.LOW_MOMENTUM_FLEET: Search([OUTER_STEP], after=arms.MUON_FLEET),
     arms.FREE_LINK_FLEET: Search([{"semi_sync.codec.wire": "fp32"}], after=arms.MUON_FLEET),
 }
 

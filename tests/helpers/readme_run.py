@@ -59,6 +59,6 @@ def readme_file(text, port, settings):
     """Add the README's keys to a file, and then ``settings``. The shorter heartbeat timeout saves time."""
     laptop = tomllib.loads(LAPTOP_FILE)
     cluster = tomllib.loads(CLUSTER_KEYS.replace("lighthouse.example.org:29510", f"127.0.0.1:{port}"))
-    keys = dict(flatten({"job": laptop["job"], "semi_sync": laptop["semi_sync"], **cluster}))
+    keys = dict(flatten({"semi_sync": laptop["semi_sync"], **cluster}))
     keys |= {"lighthouse.heartbeat_timeout_s": 15} | settings
     return tomli_w.dumps(with_settings(tomllib.loads(text), keys))

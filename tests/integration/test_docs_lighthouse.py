@@ -83,7 +83,7 @@ def test_a_run_of_0_5_0_resumes_and_moves_to_a_hub_and_back(start, tmp_path, tmp
     released = {"PYTHONPATH": str(unpack("a70d58ec", tmp_path_factory.mktemp("released")))}
 
     file = tmp_path / "run.toml"
-    text = file.read_text().replace("[job]\nedition = 2", "[checkpoint]\nenable = true")
+    text = file.read_text().replace("[model]", "[checkpoint]\nenable = true\n\n[model]")
     text = text.replace("tokens = 38_400\n", "").replace("overtake = true\n", "")
     file.write_text(text.replace("[semi_sync]", "[semi_sync]\nouter.adaptive = true"))
 

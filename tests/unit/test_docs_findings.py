@@ -48,10 +48,16 @@ EXAMPLES = {str(file.relative_to(REPO)): file.read_text() for file in sorted(REP
 
 
 @pytest.mark.parametrize("name", FILES | EXAMPLES)
-def test_a_complete_file_has_the_latest_edition_and_syncs_often(name):
+def test_a_complete_file_syncs_often(name):
     document = tomllib.loads((FILES | EXAMPLES)[name])
-    assert document["job"]["edition"] == edition.LATEST
     assert document["semi_sync"]["sync_every"] <= 20  # docs/guides/methods.md#settings-to-start-with
+
+
+def test_only_the_upgrade_guide_and_the_keys_reference_mention_editions():
+    pages = [REPO / "README.md", *REPO.glob("docs/**/*.md"), *REPO.glob("benchmarks/**/*.md")]
+    texts = {str(page.relative_to(REPO)): page.read_text() for page in pages} | EXAMPLES
+    mentions = {name for name, text in texts.items() if "edition" in text.lower()}
+    assert mentions == {"docs/guides/upgrading.md", "docs/reference/config.md"}
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ STOCK_METHOD = {
     "semi_sync.mix_alpha": 0.25,
 }
 LONE_METHOD = {METHOD: "diloco", SYNC_EVERY: 20, ADAPTIVE: True, MOMENTUM: 0.5, FADE: 0.5}
-"""The outer step is the edition's, as in our arms."""
+"""The outer step is the default one, as in our arms."""
 
 
 @dataclass(frozen=True)

@@ -71,7 +71,7 @@ def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
     trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [arms.MUON_FLEET]))
     assert trained[-1].endswith("| 1.90 (1.90 to 1.90) | 2.50 | 1.50% |")
     # The modelled search keeps the outer step that it starts from, so that row has the same runs as the trained one.
-    cases = [case for case in report.CASES if case != arms.DEFAULT_STEP_FLEET]
+    cases = [case for case in report.CASES if case != arms.LOW_MOMENTUM_FLEET]
     assert list(report.table(Comparison(Results(path, {})), cases)) == trained
 
 
