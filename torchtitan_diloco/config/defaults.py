@@ -166,7 +166,7 @@ TABLE = (
         {"semi_sync.apply": "rebase"},
     ),
     Defaults(
-        'With `apply = "rebase"` over gloo, a hub or a spool, unless an island has its own sync interval',
+        'With `apply = "rebase"` and a Lighthouse, a hub or a spool, unless an island has its own sync interval',
         _can_keep_pace,
         {"semi_sync.keep_pace": True},
     ),
