@@ -31,7 +31,7 @@ checkpoint = {{enable = true, interval = 8}}
 debug = {{seed = 42, pace_step_seconds = 0.2}}
 semi_sync = {{num_islands = 2, sync_every = 4, fragments = 2, overlap = 1}}
 """
-RESTART = 'starting again with island.buffers = "outer_step"'
+RESTART = "starting again with the defaults that the run began with"
 WARNING = "this run applies the outer step to float buffers such as norm.variance"
 
 
@@ -50,7 +50,7 @@ class Sites:
             self.network = f"--lighthouse.address {lighthouse.address} --island.advertise 127.0.0.1"
         else:
             prefix = ["env", f"PYTHONPATH={package}"] if package else []
-            hub = HubProcess(self.folder, prefix=prefix, **settings)
+            hub = self.hub = HubProcess(self.folder, prefix=prefix, **settings)
             hub.start()
             self.stack.callback(hub.kill)
             self.network = f"--transport.kind hub --transport.urls {hub.url} --semi_sync.method decoupled"
@@ -133,13 +133,15 @@ def test_a_new_run_keeps_the_variance_in_range_through_a_late_join_and_a_resume(
 
 
 @pytest.mark.real_processes
-@pytest.mark.parametrize("transport, has_older_hub", [("gloo", False), ("hub", False), ("hub", True)])
-def test_a_run_of_0_8_0_keeps_its_rule_after_a_resume_and_at_a_new_site(
-    sites, release, transport, has_older_hub
-):
-    sites.serve(transport, release if has_older_hub else None)
+@pytest.mark.parametrize("transport", ["gloo", "hub"])
+def test_a_run_of_0_8_0_keeps_its_rule_after_a_resume_and_at_a_new_site(sites, release, transport):
+    sites.file.write_text(sites.file.read_text().replace("job = {", "job = {edition = 2, "))
+    sites.serve(transport, release)
     old = sites.train(0, path=release)
     stop(old, 0)
+    if transport == "hub":
+        sites.hub.kill()
+        sites.serve(transport)
     assert min(sites.seen(0)) < 0, "the outer step has not overshot, so the model shows nothing"
 
     resumed = sites.train(0)
@@ -153,36 +155,14 @@ def test_a_run_of_0_8_0_keeps_its_rule_after_a_resume_and_at_a_new_site(
 
 
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
-def test_a_new_site_that_arrives_before_a_stopped_run_resumes_takes_its_rule(sites, transport):
+def test_a_new_site_that_arrives_before_a_stopped_run_resumes_takes_its_defaults(sites, transport):
     sites.serve(transport)
-    stop(sites.train(0, "--island.buffers outer_step"), 0)
-    new = sites.start(1, "--island.amend")
+    stop(sites.train(0, "--job.edition 1 --semi_sync.found any"), 0)
+    new = sites.start(1, "--island.amend --semi_sync.found any")
     new.until(lambda: "Training starts" in new.output)
-    resumed = sites.train(0)
+    resumed = sites.train(0, "--semi_sync.found any")
     sites.merged(new, 1)
-    assert RESTART in new.output and WARNING in resumed.output
-
-
-@pytest.mark.real_processes
-@pytest.mark.parametrize("transport", ["gloo", "hub"])
-def test_an_island_of_0_8_0_cannot_join_a_new_run(sites, release, transport):
-    sites.serve(transport)
-    new = sites.train(0)
-    old = sites.start(1, path=release)
-    assert old.end() != 0
-    assert "island.buffers" in old.output and "0.9.0 or newer" in old.output
-    assert new.process.poll() is None
-
-
-@pytest.mark.real_processes
-def test_a_hub_of_0_8_0_refuses_a_new_run_unless_it_keeps_the_outer_step(sites, release):
-    sites.serve("hub", release)
-    refused = sites.start(0)
-    assert refused.end() != 0
-    assert (
-        "the feature island.buffers; upgrade torchtitan-diloco to 0.9.0 or newer on the hub" in refused.output
-    )
-    assert WARNING in sites.train(0, "--island.buffers outer_step").output
+    assert RESTART in new.output and RESTART not in resumed.output
 
 
 def finish(sites: Sites, name: str, flags: str):

@@ -13,7 +13,10 @@ from torchtitan_diloco import titan_entry, train
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.configure import trainer_config
+from torchtitan_diloco.errors import OtherDefaults, UserError
 from torchtitan_diloco.observe.events import INCARNATION
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.store.migrations.defaults import edition_1
 from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
@@ -77,6 +80,33 @@ def test_every_way_to_change_a_setting_gives_the_island_of_our_own_entry_point(e
         "semi_sync",
     ):
         assert getattr(config, name) == getattr(expected, name)
+
+
+@pytest.mark.titan03
+def test_a_flag_changes_the_defaults_that_depend_on_it(enter):
+    flags = ["--semi_sync.method=gossip"]
+    config = enter("small_diloco", *flags)
+    expected = trainer_config(load_config("trial.toml", ["--job.base=own_configs:small", *flags]))
+    for name in ("agreement", "semi_sync", "island", "transport"):
+        assert getattr(config, name) == getattr(expected, name)
+
+
+def test_the_runs_defaults_reach_the_trainer_with_the_functions_own_changes(enter, monkeypatch):
+    configs = []
+
+    def join(config, *_):
+        configs.append(config)
+        if len(configs) == 1:
+            raise OtherDefaults(RunDefaults(edition_1(), Source.RUN))
+        raise UserError("joined")
+
+    monkeypatch.setattr(train, "train", join)
+    assert "joined" in enter("changed_afterwards")
+    first, second = configs
+    assert (first.dataloader.held_out, second.dataloader.held_out) == (0.001, 0)
+    assert second.agreement["semi_sync.codec.wire"] == second.semi_sync.codec.wire == "fp32"
+    assert second.recorded_settings["defaults"] == second.defaults.values == edition_1()
+    assert (second.island.id, second.training.steps, second.semi_sync.sync_every) == (1, 70, 7)
 
 
 def test_the_trainer_gets_the_address_of_a_moved_lighthouse(enter):
