@@ -23,9 +23,9 @@ TorchFT's islands restart like ours but have no checkpoints, so if all are down 
 count. Rereading the data from the beginning is not penalized. Its bound leaves out the steps that were rolled back, so
 compare the goodput itself.
 
-Our arms have the default timeouts, whereas TorchFT's are shortened. Its arm is the best of four trials (--faults 12
---minutes 6 --seed 2, two at a time). With two fragments and with one, a join timeout of 10 s gave 69% and 67%, and one
-of 1 s gave 35% and 43%, because islands missed the quorum and had to heal.
+All arms have shorter timeouts than by default. Ours have a heartbeat timeout of 5 s, and were not tuned. TorchFT's arm is the
+best of four trials (--faults 12 --minutes 6 --seed 2, two at a time). With two fragments and with one, a join timeout of 10 s
+gave 69% and 67%, and one of 1 s gave 35% and 43%, because islands missed the quorum and had to heal.
 
 Above 60 % CPU utilization, contention dominates the timings. The exit code is 1 if one of our runs fails a correctness check.
 """
@@ -45,9 +45,11 @@ from typing import Any
 import psutil
 
 from benchmarks.paired import busy, machine, require_counts
+from harness.measured_settings import LOCAL_RUN
 from torchtitan_diloco import __version__
 from torchtitan_diloco.cli.chaos import WITHOUT_END
 from torchtitan_diloco.cli.run import request_of
+from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.launcher.chaos.injector import FaultInjector, run_folder
 from torchtitan_diloco.launcher.chaos.plan import load_plan
 from torchtitan_diloco.launcher.command import Launch, torchrun_command
@@ -63,6 +65,7 @@ PACE_S = 1.0
 SYNC_EVERY = 10
 TOKENS_PER_STEP = 128
 SETTINGS = (
+    *as_arguments(LOCAL_RUN),
     *("--semi_sync.num_islands", str(ISLANDS), "--semi_sync.sync_every", str(SYNC_EVERY)),
     *("--model.n_layers", "2", "--training.steps", "100000", "--debug.pace_step_seconds", str(PACE_S)),
     *("--training.local_batch_size", "1", "--training.seq_len", str(TOKENS_PER_STEP)),
@@ -76,7 +79,7 @@ UPSTREAM = (
 UPSTREAM_TIMEOUTS = ("TORCHFT_TIMEOUT_SEC=3", "TORCHFT_CONNECT_TIMEOUT_SEC=15")
 ARMS: dict[str, tuple[str, ...]] = {
     "decoupled": (*STREAMING, "--semi_sync.method", "decoupled", "--transport.kind", "hub"),
-    "diloco": (*STREAMING, "--semi_sync.apply", "rebase"),
+    "diloco": (*STREAMING, "--semi_sync.apply", "rebase", "--transport.streams", "1"),
     "torchft": (*UPSTREAM, "--semi_sync.fragments", "2"),
     "torchft_blocking": UPSTREAM,
     "sync": ("--semi_sync.method", "sync"),

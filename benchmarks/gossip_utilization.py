@@ -31,6 +31,7 @@ from benchmarks.paired import busy, machine
 from benchmarks.slow_link_goodput import SERVER, train_on
 from benchmarks.speed_up.report import header, row
 from harness.emulated_wan import Wan
+from harness.measured_settings import LOCAL_RUN
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.data.preparing.prepare import prepare
@@ -133,7 +134,8 @@ def utilization(run: Run, rounds: Sequence[Sequence[Event]]) -> float:
 def island_words(run: Run, island: int) -> list[str]:
     """Return an island's module and arguments."""
     arm = ARMS[run.arm]
-    settings = {
+    settings = LOCAL_RUN | {
+        "lighthouse.heartbeat_timeout_s": BASE.lighthouse.heartbeat_timeout_s,
         "training.steps": run.rounds * SYNC_EVERY,
         "debug.pace_step_seconds": run.pace_s,
         "lighthouse.address": f"http://{SERVER}",
@@ -145,6 +147,8 @@ def island_words(run: Run, island: int) -> list[str]:
         settings["semi_sync.gossip.mix2"] = arm.mix2
         # The probe's 0.1 MB per peer matter only beside so small a model.
         settings["semi_sync.gossip.js_probe_every"] = 0
+    else:
+        settings["transport.streams"] = 1
     module = ["torchtitan_diloco.train"]
     if arm.failing:
         module = ["benchmarks.failing_island", str(arm.failing), str(island)]

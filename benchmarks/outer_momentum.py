@@ -51,7 +51,7 @@ TRIALS = 16
 """The center, the corners and seven moves from the best of them."""
 LONG_TRIALS = 10
 """The longest runs are costly, so their search starts from the best settings for a quarter of the rounds."""
-DEFAULT_STEP = {MOMENTUM: 0.3, FADE: 0.2}
+LIGHT_STEP = {MOMENTUM: 0.3, FADE: 0.2}
 
 ALONE = Arm("One", "alone", model=LONG_TEXT)
 UNEQUAL = Arm("Three unequal", "ours", RECIPE_SPEEDS, model=LONG_TEXT)
@@ -91,8 +91,8 @@ def table(results: Results, lengths: Sequence[int], arms: Sequence[Arm]) -> Iter
         with suppress(NotRun):
             best = best_settings(results, arm, rounds)
             tuned = losses(results, arm, rounds, best)
-            default = losses(results, arm, rounds, best | DEFAULT_STEP)
-            changes = [after - before for before, after in zip(tuned, default, strict=True)]
+            light = losses(results, arm, rounds, best | LIGHT_STEP)
+            changes = [after - before for before, after in zip(tuned, light, strict=True)]
             values = (best[key] for key in LADDERS)
             yield row(rounds, arm.name, *values, mean_and_range(tuned), mean_and_range(changes, "+.3f"))
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from harness.measured_settings import LOCAL_RUN
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.scenario import Scenario, build_scenario
@@ -14,9 +15,9 @@ FOLDER = Path(__file__).parent
 
 
 def scenario(run: dict[str, Any], settings: dict[str, Any], step_s: float) -> Scenario:
-    flags = ["--slurm.ranks=1", *(f"--{key}={value}" for key, value in settings.items())]
+    measured = LOCAL_RUN | {"slurm.ranks": 1} | settings
     link = Link(run["rate_mbit"] * 1e6 / 8, run["delay_ms"] / 1000)
-    return build_scenario(load_config(FOLDER / "debugmodel.toml", flags).config, [link], step_s=[step_s])
+    return build_scenario(load_config(FOLDER / "debugmodel.toml", measured).config, [link], step_s=[step_s])
 
 
 def cases() -> Iterator[tuple[dict[str, Any], Scenario]]:

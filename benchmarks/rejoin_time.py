@@ -28,7 +28,9 @@ from typing import Any
 import psutil
 
 from benchmarks.paired import machine
+from harness.measured_settings import LOCAL_RUN
 from harness.real_run import LocalRun, local_run, write_config
+from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.data.preparing.prepare import prepare
 
 PACE_S = 1.0
@@ -36,6 +38,7 @@ SYNC_EVERY = 10
 BUILT = "Applied FSDP to the model"
 """TorchTitan logs this a few tenths of a second before the `start` event."""
 SETTINGS = (
+    *as_arguments(LOCAL_RUN | {"data.held_out": 0.0, "lighthouse.heartbeat_timeout_s": 3.0}),
     *("--training.steps", "100000", "--debug.pace_step_seconds", str(PACE_S), "--metrics.log_freq", "1"),
     *("--semi_sync.sync_every", str(SYNC_EVERY), "--semi_sync.overlap", "3", "--model.vocab_size", "21200"),
     *("--training.local_batch_size", "1", "--checkpoint.enable=false"),
@@ -132,7 +135,8 @@ def measure(
     median gap, and the CPU utilization.
     """
     heals = []
-    with local_run(folder, write_config(folder, corpus), "--transport.kind", kind, *SETTINGS) as run:
+    transport = {"transport.kind": kind} | ({"transport.streams": 1} if kind == "gloo" else {})
+    with local_run(folder, write_config(folder, corpus), *as_arguments(transport), *SETTINGS) as run:
         run.until(lambda: len(run.common_digests()) >= 2, 240)
         for number, phase in enumerate(phases, 1):
             for victim in run.trainers(1):

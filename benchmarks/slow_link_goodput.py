@@ -42,6 +42,8 @@ import psutil
 
 from benchmarks.paired import busy, machine
 from harness.emulated_wan import DEVICE, QUEUE_S, Wan, address
+from harness.measured_settings import LOCAL_RUN
+from harness.settings import Settings
 from torchtitan_diloco import __version__
 from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.observe.reading import Event, EventTail, read_state
@@ -139,9 +141,9 @@ def goodput(run: Run, events: Sequence[Sequence[Event]]) -> float:
     return merged / (islands_per_event * TOKENS_PER_STEP * seconds / run.pace_s)
 
 
-def settings_of(run: Run) -> Words:
+def settings_of(run: Run) -> Settings:
     """Return the overrides of ``CONFIG`` that both islands share."""
-    settings = {
+    settings = LOCAL_RUN | {
         "job.dump_folder": "outputs",
         "job.name": "wan",
         "training.steps": str(run.steps),
@@ -175,8 +177,7 @@ def server_words(run: Run, folder: Path, bind: str) -> list[str]:
         "hub",
         "serve",
         str(CONFIG),
-        "--job.name",
-        "wan",
+        *as_arguments(settings_of(run) | {"transport.urls": f"http://{bind}"}),
         "--hub.bind",
         bind,
         *write_tokens(folder, ISLANDS),

@@ -17,40 +17,43 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
 from typing import Any
 
+import tomli_w
+
 from harness.events import events
+from harness.measured_settings import LIGHT_ADAPTIVE_STEP, LOCAL_RUN
 from harness.ports import free_port
+from harness.settings import Settings, with_settings
 from torchtitan_diloco import train
 from torchtitan_diloco.data.preparing.prepare import prepare
 
 RATES = (0.003, 0.006, 0.012)
 FAST_S = 0.06
 SLOW_S = 3 * FAST_S
-SYNC = """
-[semi_sync]
-sync_every = 100
-keep_pace = true
-outer.adaptive = true
-
-[lighthouse]
-address = "http://127.0.0.1:{port}"
-first_island = 0
-"""
+SYNC = {
+    "semi_sync.sync_every": 100,
+    "semi_sync.keep_pace": True,
+    "lighthouse.first_island": 0,
+    "transport.streams": 1,
+    "checkpoint.enable": False,
+    "validation.enable": True,
+    "validation.sequences": 0,
+}
 BASE = """
 model = {{ name = "llama3", n_layers = 1, dim = 32, n_heads = 2, ffn_dim = 96, hf_assets_path = "bundled:bpe2048" }}
 data = {{ held_out = 0.01, sources = [{{ path = "{corpus}" }}] }}
 training = {{ local_batch_size = 2, seq_len = 32, mixed_precision_param = "float32" }}
 lr_scheduler = {{ warmup_steps = 50, decay_ratio = 0.2 }}
-validation = {{ enable = true, freq = 100000 }}
+validation.freq = 100000
 activation_checkpoint.mode = "none"
 loss.num_chunks = 1
 debug.enable_structured_logging = false
 """
-Settings = dict[str, Any]
 
 
 def site(folder: Path, words: list[str], step_s: float, swaps_after_s: float) -> None:
@@ -81,8 +84,10 @@ def run(
 ) -> Settings:
     """Train to the end, and return the merged tokens per second, the seconds and the held-out loss."""
     folder = Path(tempfile.mkdtemp(dir=scratch))
-    snippet = SYNC.format(port=free_port())
-    (folder / "run.toml").write_text(BASE.format(corpus=scratch / "corpus") + snippet)
+    address = {"lighthouse.address": f"http://127.0.0.1:{free_port()}"}
+    base = tomllib.loads(BASE.format(corpus=scratch / "corpus"))
+    tables = with_settings(base, LOCAL_RUN | LIGHT_ADAPTIVE_STEP | SYNC | address)
+    (folder / "run.toml").write_text(tomli_w.dumps(tables))
     words = [
         f"--{key}={value}" for key, value in (settings | {"semi_sync.num_islands": len(step_times)}).items()
     ]

@@ -20,7 +20,8 @@ from torch import nn
 from harness.character_model import MAX_GRAD_NORM, Replicas, initial_weights
 from harness.character_text import KJV, Domain, read_domain
 from harness.events import events
-from harness.settings import semi_sync_config
+from harness.measured_settings import PUBLISHED_DILOCO
+from harness.settings import semi_sync_config, within
 from harness.sites import Site, setup_of, virtual_network
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.errors import Rejected
@@ -260,7 +261,7 @@ def _ratios() -> Iterator[list[float]]:
 
 def run(case: Case, folder: Path) -> Result:
     """Run a case through the hub, or for gossip in threads, where ``restarts`` is a step and other times have no effect."""
-    settings = {"sync_every": 10, "num_islands": len(case.islands), "outer.momentum": 0.6, **case.settings}
+    settings = {"sync_every": 10, "num_islands": len(case.islands), "found": "wait_all", **case.settings}
     config = semi_sync_config(settings)
     learners = [Learner(case, number, config.sync_every) for number in range(len(case.islands))]
     with _ratios() as ratios:
@@ -358,9 +359,10 @@ def times(factor: float, since: float = 0.0) -> Island:
 
 
 ADAPTIVE = {"outer.adaptive": True, "outer.lr": 0.8, "outer.momentum": 0.5, "outer.fade_ratio": 0.5}
-"""The outer step of edition 2."""
+"""The default outer step."""
 
-METHODS: dict[str, dict[str, Any]] = {
+_PUBLISHED = within("semi_sync", PUBLISHED_DILOCO) | {"outer.momentum": 0.6}
+_CHANGES: dict[str, dict[str, Any]] = {
     "diloco": {},
     "streaming": {"fragments": 4, "sync_every": 12, "overlap": 1},
     "local_sgd": {"method": "local_sgd", "outer.momentum": 0.9},
@@ -371,6 +373,12 @@ METHODS: dict[str, dict[str, Any]] = {
     "gossip": {"method": "gossip"},
     "gossip, Mix1 only": {"method": "gossip", "gossip.mix2": "none"},
 }
+METHODS: dict[str, dict[str, Any]] = {
+    **{name: _PUBLISHED | changes for name, changes in _CHANGES.items()},
+    "streaming, defaults": _CHANGES["streaming"],
+    "decoupled, defaults": _CHANGES["decoupled"],
+}
+"""Dotted [semi_sync] keys by name. All but the last two are variants of the published DiLoCo."""
 
 HARDEST = ("streaming", "decoupled, no grace", "gossip")
 """The methods with the shortest first deltas, the fewest deltas per slot and the fewest peers."""

@@ -53,6 +53,12 @@ def section(name: str, settings: Mapping[str, Any]) -> Settings:
     return {f"{name}.{key}": value for key, value in settings.items()}
 
 
+def within(name: str, settings: Mapping[str, Any]) -> Settings:
+    """Return the settings of one section, without its name. This undoes `section`."""
+    prefix = f"{name}."
+    return {key.removeprefix(prefix): value for key, value in settings.items() if key.startswith(prefix)}
+
+
 def semi_sync_config(settings: Mapping[str, Any]) -> SemiSyncConfig:
     """Validate dotted [semi_sync] keys as the trainer would. Raises UserError."""
     # The caller supplies its own transport; the hub is named because every method accepts it.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from harness.measured_settings import LIGHT_ADAPTIVE_STEP, PUBLISHED_DILOCO
 from harness.releases import REPO
 from harness.settings import Settings, run_config
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -161,8 +162,17 @@ class Run:
     def batches_per_step(self) -> int:
         return self.settings.get(BATCHES, 1)
 
+    def config(self, island: int) -> RunConfig:
+        """Return an island's configuration. Raises UserError."""
+        return self.arm.model.config(self.all_settings(island))
+
+    def all_settings(self, island: int) -> Settings:
+        """Return the TOML keys that an island adds to the model's file. An arm changes the published DiLoCo."""
+        own = self.island_settings(island)
+        return PUBLISHED_DILOCO | (LIGHT_ADAPTIVE_STEP if own.get(ADAPTIVE) else {}) | own
+
     def island_settings(self, island: int) -> Settings:
-        """Return the TOML keys that an island adds to the model's file."""
+        """Return the keys that the arm and its search choose, which identify a stored run."""
         steps = self.steps // self.batches_per_step
         if self.arm.method == "ours":
             method = DECOUPLED

@@ -28,7 +28,7 @@ class Learner:
 
     def __init__(self, run: Run, island: int, start: Weights, batches: Iterator[torch.Tensor]) -> None:
         model = run.arm.model
-        self.config = model.config(run.island_settings(island))
+        self.config = run.config(island)
         self.site: Site | None = None
         self.weights = {name: nn.Parameter(tensor.clone()) for name, tensor in start.items()}
         module = nn.Module()

@@ -19,6 +19,7 @@ from benchmarks.speed_up.arms import (
 from benchmarks.speed_up.campaign.calendar import Calendar
 from benchmarks.speed_up.campaign.init_file import HUB_SITES, LIGHTHOUSE_SITES, written_by_init
 from benchmarks.speed_up.search import Search
+from harness.measured_settings import BARE_TRAINER, SHORT_TIMEOUTS, SMALL_HUB
 from harness.settings import Settings
 
 STEPS_PER_HOUR = 50
@@ -87,6 +88,12 @@ class Campaign(Run):
         """The length of the schedule, in whole sync intervals of every arm."""
         interval = STOCK_METHOD[SYNC_EVERY]
         return interval * round(self.settings[SHARE] * self.possible_steps() / interval)
+
+    def all_settings(self, island: int) -> Settings:
+        """Our arms have the defaults, as a file of `init` does."""
+        if self.arm in (HUB, LIGHTHOUSE):
+            return self.island_settings(island)
+        return BARE_TRAINER | SMALL_HUB | SHORT_TIMEOUTS | super().all_settings(island)
 
     def island_settings(self, island: int) -> Settings:
         shared = {

@@ -136,7 +136,7 @@ def _follow_calendar(run: Campaign, folder: Path) -> tuple[list[Site], float]:
     with ExitStack() as stack:
         rate = 0.0 if run.arm == ALONE else LINK_RATE  # a lone site's hub is at that site
         wan = stack.enter_context(Wan(count + 1, rate, shared_uplink=True, queue_s=1.0))
-        settings = [run.island_settings(site) | {"job.dump_folder": f"site-{site}"} for site in range(count)]
+        settings = [run.all_settings(site) | {"job.dump_folder": f"site-{site}"} for site in range(count)]
         command = real.write_files(run, settings, folder)
         sites = [Site(run, number, wan, folder) for number in range(count)]
 

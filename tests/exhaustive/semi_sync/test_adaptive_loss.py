@@ -1,14 +1,13 @@
-"""A lone island under the edition's outer step, with a long sync interval, judged by its held-out loss."""
+"""A lone island under the default outer step, with a long sync interval, judged by its held-out loss."""
 
 import pytest
 
-from harness.guarded_runs import ADAPTIVE, Case, Island, Learner, Result, run
+from harness.guarded_runs import Case, Island, Learner, Result, run
 
 pytestmark = pytest.mark.slow
 
 STEPS, SYNC_EVERY = 3200, 200
-RECIPE = {"method": "decoupled", "sync_every": SYNC_EVERY, "fragments": 4, "overlap": 9, "codec.wire": "int4"}
-RECIPE |= ADAPTIVE
+RECIPE = {"method": "decoupled", "sync_every": SYNC_EVERY, "fragments": 4, "overlap": 9}
 
 
 def test_neither_the_outer_loop_nor_an_outage_of_eight_intervals_harms_a_lone_island(tmp_path):

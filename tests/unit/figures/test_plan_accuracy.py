@@ -29,7 +29,7 @@ def test_diloco_predictions_are_within_a_tenth_of_the_measurements():
 @pytest.mark.parametrize("rate_mbit, measured", [(5.18, 0.332), (10.36, 0.494), (10.36, 0.484)])
 def test_so_are_those_for_six_blocking_islands_that_each_have_one_uplink(rate_mbit, measured):
     """The utilizations were recorded over gloo on an emulated network."""
-    settings = {"semi_sync.num_islands": 6, "semi_sync.sync_every": 1}
+    settings = {"semi_sync.num_islands": 6, "semi_sync.sync_every": 1, "transport.streams": 1}
     described = scenario({"rate_mbit": rate_mbit, "delay_ms": 5.0}, settings, step_s=6.0)
     assert predict(replace(described, parameters=10**6)).utilization == pytest.approx(measured, rel=0.1)
 

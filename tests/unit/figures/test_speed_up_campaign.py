@@ -60,7 +60,7 @@ def test_a_site_trains_as_many_tokens_per_second_with_torchft_and_holds_up_nobod
 
 
 def test_the_lone_site_has_the_outer_step_of_the_file_that_init_writes(relay):
-    alone, hub = (arm.model.config(relay(arm).island_settings(0)) for arm in (ALONE, HUB))
+    alone, hub = (relay(arm).config(0) for arm in (ALONE, HUB))
     assert alone.semi_sync.outer == hub.semi_sync.outer
 
 

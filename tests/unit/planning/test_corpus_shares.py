@@ -13,7 +13,6 @@ from torchtitan_diloco.outer.data_assignment import expand
 from torchtitan_diloco.planning.corpus_shares import side_by_side
 
 RUN = """
-job.edition = 2
 model = { name = "llama3", n_layers = 1, hf_assets_path = "bundled:bpe2048" }
 training = { seq_len = 16, tokens = 100000 }
 semi_sync = { method = "decoupled", num_islands = 3 }
