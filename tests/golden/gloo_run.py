@@ -12,7 +12,7 @@ from pathlib import Path
 
 from torchft.coordination import LighthouseServer
 
-from tests.golden.island import Case, Edition2, Plan
+from tests.golden.island import Case, DefaultCase, Plan
 
 REPO = Path(__file__).parents[2]
 
@@ -22,7 +22,7 @@ class GlooRun:
     """A run below the folder of its name; ``islands`` lists the processes of each island, rank by rank."""
 
     name: str
-    case: Case | Edition2
+    case: Case | DefaultCase
     plans: Sequence[Plan]
     islands: Sequence[Sequence[int]]
 

@@ -15,7 +15,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from tests.golden.format_reference import sha256
-from tests.golden.island import STEP_CLOCK, Case, Edition2, Island, Plan
+from tests.golden.island import STEP_CLOCK, Case, DefaultCase, Island, Plan
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
@@ -44,7 +44,7 @@ def train(run: dict[str, Any], number: int, rank: int, folder: Path) -> None:
     island = Island(
         number,
         Plan(**run["plans"][number]),
-        (Edition2 if "transport" in run["case"] else Case)(**run["case"]),
+        (DefaultCase if "transport" in run["case"] else Case)(**run["case"]),
         folder,
         lambda merge: GlooTransport(
             IslandConfig(id=number), lighthouse, TransportConfig(exchange_timeout_s=30.0), merge

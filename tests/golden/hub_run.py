@@ -7,7 +7,7 @@ from typing import Any
 
 from harness.hub_islands import together
 from tests.golden.compare import check_run
-from tests.golden.island import STEP_CLOCK, Case, Edition2, Island, Plan, paces, slots_of
+from tests.golden.island import STEP_CLOCK, Case, DefaultCase, Island, Plan, paces, slots_of
 from tests.golden.reference import Result
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
@@ -26,14 +26,14 @@ class PatientTransport(HubTransport):
         return False
 
 
-def settings_of(case: Case | Edition2, plan: Plan, islands: int) -> dict[str, Any]:
+def settings_of(case: Case | DefaultCase, plan: Plan, islands: int) -> dict[str, Any]:
     """What islands agree on, flat, as far as a hub looks at it."""
     config = asdict(case.config(plan, islands))
     flat = {f"semi_sync.{key}": value for key, value in config.items() if not isinstance(value, dict)}
     for table in ("outer", "merge", "codec"):
         flat |= {f"semi_sync.{table}.{key}": value for key, value in config[table].items()}
     every, steps = case.run or (plan.sync_every, plan.steps)
-    if isinstance(case, Edition2) and case.budget:
+    if isinstance(case, DefaultCase) and case.budget:
         flat["training.tokens"] = case.budget
     return flat | {"semi_sync.sync_every": every, "training.steps": steps}
 
@@ -42,7 +42,7 @@ def settings_of(case: Case | Edition2, plan: Plan, islands: int) -> dict[str, An
 class HubRun:
     """A run and what must come of it: see ``check_run``. All plans must have the same number of slots."""
 
-    case: Case | Edition2
+    case: Case | DefaultCase
     plans: Sequence[Plan]
     workers: int = 0
 

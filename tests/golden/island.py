@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor
 from harness.settings import run_config
 from tests.golden.codec_reference import Wire
 from tests.golden.compare import Paces
-from tests.golden.reference import EDITION_2, Outer
+from tests.golden.reference import DEFAULTS, Outer
 from tests.helpers.timeouts import until
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig, OuterConfig, SemiSyncConfig
@@ -131,8 +131,8 @@ class Case:
 
 
 @dataclass(frozen=True)
-class Edition2:
-    """Like ``Case``, for a file with ``job.edition = 2`` that sets only what is named here.
+class DefaultCase:
+    """Like ``Case``, for a file that sets only what is named here.
 
     The package's loader resolves the other settings, whereas the reference has its own copy of them.
 
@@ -150,7 +150,6 @@ class Edition2:
     def config(self, plan: Plan, islands: int) -> SemiSyncConfig:
         sync_every, steps = self.run
         settings = {
-            "job.edition": 2,
             "model.name": "llama3",
             "training.steps": steps,
             "transport.kind": self.transport,
@@ -169,7 +168,7 @@ class Edition2:
 
     def outer(self, run: str = "golden", islands: int = 1, slots: int = 0) -> Outer:
         return replace(
-            EDITION_2,
+            DEFAULTS,
             fragments=self.fragments,
             overlap=self.overlap,
             alpha=self.alpha,
@@ -181,7 +180,7 @@ class Edition2:
         )
 
 
-def slots_of(case: Case | Edition2, plan: Plan) -> int:
+def slots_of(case: Case | DefaultCase, plan: Plan) -> int:
     """Of the whole run: those before its last step, and one of every fragment at it."""
     sync_every, steps = case.run or (plan.sync_every, plan.steps)
     return (steps - 1) * case.fragments // sync_every + case.fragments
@@ -253,7 +252,7 @@ class Island:
         self,
         number: int,
         plan: Plan,
-        case: Case | Edition2,
+        case: Case | DefaultCase,
         folder: Path,
         make_transport: Callable[..., Any],
         *,
@@ -288,7 +287,7 @@ class Island:
             dump_sends=self.folder / "sends",
             settings={**(settings or {}), **buffers.as_settings(case.averaged)},
         )
-        if isinstance(case, Edition2):  # as the trainer sets it up
+        if isinstance(case, DefaultCase):  # as the trainer sets it up
             setup = replace(setup, sync_every=None, tokens=case.budget or None, background=True)
         method = make_method(setup)
         assert isinstance(method, DiLoCo)

@@ -2,7 +2,7 @@
 
 DiLoCo (arXiv 2311.08105) trains a copy of the model on each island, and takes an outer step on the mean of their outer
 gradients, or deltas. Streaming DiLoCo (arXiv 2501.18512) does so for one fragment of the model per slot, sends four bits
-per value, and keeps training until the result arrives. With ``EDITION_2``, a slot computes:
+per value, and keeps training until the result arrives. With ``DEFAULTS``, a slot computes:
 
     delta_i  = anchor - sent_i                      delta_of     sent_i is island i's fragment at the send
     w_i      = sqrt(tokens_i) / sum                 shares       over the steps that island i has really trained
@@ -64,7 +64,7 @@ class Outer:
     amendments: Sequence[Mapping[str, Any]] = ()  # as JSON; they enter only the lineage
 
 
-EDITION_2 = Outer(
+DEFAULTS = Outer(
     lr=0.8,
     momentum=0.5,
     nesterov=True,

@@ -1,6 +1,6 @@
-"""Runs of ``job.edition = 2`` over gloo and through a hub equal the NumPy reference bit for bit, and faulty ones do not.
+"""Runs with the defaults over gloo and through a hub equal the NumPy reference bit for bit, and faulty ones do not.
 
-The edition has rebasing, the adaptive outer step, int4 and ``keep_pace``. Which steps a slower island trains depends on
+The defaults are rebasing, the adaptive outer step, int4 and ``keep_pace``. Which steps a slower island trains depends on
 when it hears of the fastest. The comparison and all other assertions hold for any such timing.
 """
 
@@ -13,7 +13,7 @@ import pytest
 from tests.golden.compare import Mismatch, check_run, last_checkpoint, read_send
 from tests.golden.gloo_run import GlooRun, run_gloo
 from tests.golden.hub_run import HubRun
-from tests.golden.island import BUFFERS, Edition2, Plan, make_model, paces, slots_of
+from tests.golden.island import BUFFERS, DefaultCase, Plan, make_model, paces, slots_of
 from tests.golden.reference import Result, schedule
 from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.mutations import Fault, plant
@@ -55,7 +55,7 @@ class Run:
 
     def check(self, transport: str, folder: Path, environments: dict | None = None) -> list[Result]:
         """Train below ``folder``. Raises Mismatch unless all anchors and local parameters are the reference's."""
-        case = Edition2(
+        case = DefaultCase(
             transport,
             (SYNC_EVERY, STEPS),
             self.fragments,
@@ -112,7 +112,7 @@ def test_three_islands_of_which_one_keeps_pace_equal_the_reference(transport: st
 
     slow = steps_of(tmp_path, 2)
     assert len(slow) < STEPS / 2 + 3, "the slow island has not skipped steps"
-    turns = schedule(SYNC_EVERY, STEPS, Edition2(transport, (SYNC_EVERY, STEPS), fragments=4).outer())
+    turns = schedule(SYNC_EVERY, STEPS, DefaultCase(transport, (SYNC_EVERY, STEPS), fragments=4).outer())
     assert any(turns[e["slots_sent"] - 1].sent > e["reached"] for e in slow[2:]), "it has never sent early"
     assert any(1 / max(result.weights) > 2 for result in results[:8]), "the lr has never fallen"
     sent = read_send(tmp_path / "golden" / "island-0" / "sends" / "slot-000004.safetensors")
@@ -181,7 +181,7 @@ FAULTS = [
     Fault("a send comes too early", streaming_loop, "would_delay(step, ", "would_delay(step + 4, ", PACED),
     Fault("a buffer is rebased like a parameter", parameters, "if shard.piece.spec.is_averaged:", "if False:", AVERAGED),
     Fault("no fade", adaptive, FADE, "fade = 1.0", EVEN),
-    Fault("the fade of edition 1", adaptive, FADE, "fade = min(1.0, (1 - done) / FADE)", EVEN),
+    Fault("the fade ignores its setting", adaptive, FADE, "fade = min(1.0, (1 - done) / FADE)", EVEN),
     Fault("the fade is a slot late", slots, "self._way(self.slots - 1)", "self._way(self.slots)", EVEN),
     Fault("the fade spares the islands", adaptive, "(1 / self.weight - 1) * fade", "(1 / self.weight - 1)", EVEN),
     Fault("the fade spares the momentum", adaptive, "1 - momentum * fade", "1 - momentum", EVEN),
@@ -189,7 +189,7 @@ FAULTS = [
     Fault("the lr does not fall beyond two islands", adaptive, "FULL_SUM = 2.0", "FULL_SUM = 3.0", EVEN),
     Fault("the lightest delta sets the step", adaptive, "cls(*max(zip(", "cls(*min(zip(", EVEN),
     Fault("weights by tokens", shares, "math.sqrt(tokens) if", "float(tokens) if", EVEN),
-    Fault("the weights of edition 1", outer_schema, '"adaptive" if outer.adaptive else merge.weight', "merge.weight", EVEN),
+    Fault("a fixed step's weights", outer_schema, '"adaptive" if outer.adaptive else merge.weight', "merge.weight", EVEN),
     Fault("weights by the batch alone", shares, "math.sqrt(tokens) if", "math.sqrt(tokens * 8 / steps) if", PACED),
     Fault("skipped steps count as trained", streaming_loop, "self.loss_guard.skip(reached - step)",
           "[self.counters.count_step(0) for _ in range(reached - step)]", PACED),
