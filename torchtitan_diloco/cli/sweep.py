@@ -111,15 +111,27 @@ def plan(options: SweepOptions, overrides: Sequence[str]) -> Sweep:
     _require_valid(options, overrides, points)
     base = run_folder(_request(options, [*overrides, *points[0].overrides]).config)
     folder = base.with_name(f"{base.name}.sweep")
-    names, trials = RunNames(folder / "runs"), []
-    location = f"--job.dump_folder={escape(str(folder / 'runs'))}"
+    names = RunNames(folder / "runs")
+    overrides = [*overrides, f"--job.dump_folder={escape(str(folder / 'runs'))}"]
+    trials = _trials(options, overrides, points)
+    if names.has_runs and all("job.edition" in trial.request.defaulted for trial in trials):
+        # Like a run, a sweep keeps the defaults that it began with. Its points could not be compared otherwise.
+        with suppress(UserError):
+            begun = _trials(options, [*overrides, "--job.edition=1"], points)
+            if any(names.earlier_name(trial.request) for trial in begun):
+                trials = begun
+    for trial in trials:
+        trial.request.config.job.name = names.name(trial.point, trial.seed, trial.request)
+    return Sweep(folder, trials, options.keep_checkpoints)
+
+
+def _trials(options: SweepOptions, overrides: Sequence[str], points: Sequence[Point]) -> list[Trial]:
+    trials = []
     for seed in range(options.first_seed, options.first_seed + options.seeds):
         for point in points:
             seeds = (f"--{key}={seed}" for key in SEED_KEYS)
-            request = _request(options, [*overrides, *point.overrides, *seeds, location])
-            request.config.job.name = names.name(point, seed, request)
-            trials.append(Trial(point, seed, request))
-    return Sweep(folder, trials, options.keep_checkpoints)
+            trials.append(Trial(point, seed, _request(options, [*overrides, *point.overrides, *seeds])))
+    return trials
 
 
 def execute(sweep: Sweep, edges: Dependencies) -> int:

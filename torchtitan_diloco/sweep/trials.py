@@ -4,7 +4,7 @@ import hashlib
 import re
 import shutil
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Literal
 
@@ -15,6 +15,7 @@ from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.fields import get, keys, options
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITION
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, UserError, unwritable
 from torchtitan_diloco.launcher.folder import HUB_STATE, DataIdentity
@@ -27,6 +28,7 @@ from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.outer.plugin_options import is_option
+from torchtitan_diloco.store.migrations.sweep_runs import settings_before_1_0
 from torchtitan_diloco.sweep.grid import FOLDER_KEYS, Point
 
 OUTCOME = "outcome.json"
@@ -77,9 +79,16 @@ class RunNames:
 
     def __init__(self, folder: Path) -> None:
         self._known = {path.name.rpartition("-")[2]: path.name for path in sorted(folder.glob("*-seed*-*"))}
+        self.has_runs = bool(self._known)
+
+    def earlier_name(self, request: Request) -> str | None:
+        """Return the name of the run with these settings, if a release before 1.0 has started it."""
+        return self._known.get(_earlier_digest(request))
 
     def name(self, point: Point, seed: int, request: Request) -> str:
         """Return the name of a run with these settings, even if another point started it, or else a new one."""
+        if earlier := self.earlier_name(request):
+            return earlier
         digest = settings_digest(request)
         stem = re.sub(r"[^A-Za-z0-9_.=+-]+", "_", point.label).lstrip(".-")[:120]
         return self._known.setdefault(digest, f"{stem}-seed{seed}-{digest}")
@@ -87,16 +96,36 @@ class RunNames:
 
 def settings_digest(request: Request) -> str:
     """Hash the settings that differ from their defaults, so that a version with more keys finds the same runs."""
+    return _digest(_changed_settings(request), request)
+
+
+def _changed_settings(request: Request) -> dict[str, str]:
     default, ignored = RunConfig(), (*FOLDER_KEYS, "job.description", "job.callbacks")
     explicit = set(DEVICE_DEFAULTS) - request.defaulted
-    lines = sorted(
-        f"{key} = {shown(get(request.config, key))}"
+    return {
+        key: shown(get(request.config, key))
         for key in (*keys(), *options(request.config))
         if key in explicit
         or is_option(key)
         or (key not in ignored and get(request.config, key) != get(default, key))
-    )
+    }
+
+
+def _digest(settings: Mapping[str, str], request: Request) -> str:
+    lines = sorted(f"{key} = {text}" for key, text in settings.items())
     return hashlib.sha256(repr((lines, request.ranks)).encode()).hexdigest()[:12]
+
+
+def _earlier_digest(request: Request) -> str:
+    assert request.resolved is not None
+    origins = request.resolved.origins
+    defaulted = {key for key in origins if origins[key] in (DEFAULT, DEFAULT_OF_EDITION)}
+    sources = []
+    for source in request.config.data.sources:
+        changed = [f.name for f in fields(source) if f.name == "bos" or getattr(source, f.name) != f.default]
+        sources.append({name: shown(getattr(source, name)) for name in changed})
+    settings = settings_before_1_0(_changed_settings(request), sources, defaulted, request.config.job.edition)
+    return _digest(settings, request)
 
 
 def shared_state(config: RunConfig, islands: Iterable[int]) -> list[str]:

@@ -147,6 +147,7 @@ def train_with_plugin() -> dict[str, Any]:
     with hub("plugin") as url:
         result = train(
             "tiny.toml", "plugin", "--job.name", "plugin", "--transport.urls", url, "--training.steps", "4",
+            "--job.edition", "1",
             "--semi_sync.method", "acme", "--transport.kind", "acme", "--semi_sync.codec.wire", "acme",
         )  # fmt: skip
     return result | {"payloads": sys.modules["acme_transport"].SENT}
@@ -156,6 +157,7 @@ def train_with_minimal_method() -> dict[str, Any]:
     """Train with a method of plugin/ that implements only the abstract methods."""
     return train(
         "tiny.toml", "minimal", "--job.name", "minimal", "--training.steps", "4", "--semi_sync.method", "acme_minimal",
+        "--job.edition", "1",
     )  # fmt: skip
 
 
