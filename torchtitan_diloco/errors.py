@@ -75,6 +75,12 @@ class Unanswered(UserError):
     """A required service does not respond: its address is wrong, or it is temporarily down."""
 
 
+class Damaged(UserError):
+    """A stored file is unusable. ``problem`` names the file and the fault, without a setting or a remedy."""
+
+    problem = ""
+
+
 class Absent(UserError):
     """A file or folder is missing: its path is wrong, or its file system is temporarily unmounted."""
 
@@ -85,6 +91,10 @@ class Rejected(UserError):
 
 class NotLearning(Rejected):
     """The island's inner steps do not train its model. It leaves the run as a rejected island does."""
+
+
+class JobTooShort(UserError):
+    """The job has no time for a step. A longer one may follow."""
 
 
 class HubRefusal(UserError):

@@ -33,7 +33,15 @@ from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.load import Resolved, load_again, load_config, take_config_file
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.timeouts import stuck_limit_s, timeouts
-from torchtitan_diloco.errors import HubRefusal, OtherDefaults, Rejected, Unanswered, UserError, may_pass
+from torchtitan_diloco.errors import (
+    HubRefusal,
+    JobTooShort,
+    OtherDefaults,
+    Rejected,
+    Unanswered,
+    UserError,
+    may_pass,
+)
 from torchtitan_diloco.island.accelerator import (
     UnusableAccelerator,
     has_allocated_gpus,
@@ -47,7 +55,7 @@ from torchtitan_diloco.net.reachability import ADDRESS_FILE, await_lighthouse, m
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
 from torchtitan_diloco.observe.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.observe.logs import hush_clients
-from torchtitan_diloco.observe.reading import HUB, read_state
+from torchtitan_diloco.observe.reading import HUB, SHORT_JOB, read_state
 from torchtitan_diloco.observe.stacks import StackWriter
 from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.preflight.toolchain import explain_failure
@@ -171,8 +179,8 @@ def report(
             if _waits_for_next_start(error, resolved, folder):
                 # As after any other wait in vain, the island has not failed, and its next start may join.
                 trace.event("alert", kind=NOT_JOINED, message=f"its job could not join the run: {message}")
-                trace.event("drain", reason=message, phase="membership wait", deadline=None)
-            trace.cause = HUB if isinstance(error, HubRefusal) else ""
+                trace.event("drain", reason=message, phase="membership wait", deadline=None, is_planned=False)
+            trace.cause = _cause_of(error)
             if isinstance(error, Unanswered):
                 trace.state("resume", message, "membership wait")
             elif isinstance(error, Rejected):
@@ -180,6 +188,13 @@ def report(
             elif kind == "config":
                 trace.state("fatal", message, "access" if may_pass(error) else "")
             trace.close()
+
+
+def _cause_of(error: Exception) -> str:
+    """Return the ``IslandState.cause`` for an error."""
+    if isinstance(error, JobTooShort):
+        return SHORT_JOB
+    return HUB if isinstance(error, HubRefusal) else ""
 
 
 def _waits_for_next_start(error: Exception, resolved: Resolved, folder: Path) -> bool:

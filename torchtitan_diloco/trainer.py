@@ -540,11 +540,12 @@ class DiLoCoTrainer(GraphSafeTrainer):
     def _stop_early(self, saved: bool = False) -> None:
         """Record the reason, leave the run and save a checkpoint unless already ``saved``. Call on all ranks."""
         # A signal may have reached only some ranks, and only the gateway watches the walltime.
-        asked = self.group.all_gather((self.drain.reason, self.drain.phase))
-        reason, phase = next(one for one in asked if one[0])
+        asked = self.group.all_gather((self.drain.reason, self.drain.phase, self.drain.is_planned))
+        reason, phase, is_planned = next(one for one in asked if one[0])
         self.drained = True
         self._report_skipped_steps()
-        self.trace.event("drain", reason=reason, phase=phase, deadline=self.walltime and self.walltime.end)
+        deadline = self.walltime and self.walltime.end
+        self.trace.event("drain", reason=reason, phase=phase, deadline=deadline, is_planned=is_planned)
         # This state remains if the process is killed during the save.
         self.trace.state(
             "resume", reason if saved else f"{reason}; step {self.step} has yet to be saved", phase

@@ -5,9 +5,16 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
-from typing import IO
+from typing import IO, NamedTuple
 
 from torchtitan_diloco.errors import UserError
+
+
+class CommandResult(NamedTuple):
+    """What went wrong, or "", and the exit code if the command has ended by itself."""
+
+    problem: str
+    code: int | None = None
 
 
 def program_of(command: Sequence[str]) -> str:
@@ -31,8 +38,8 @@ def run_command(
     text: str = "",
     output: IO[bytes] | int | None = None,
     on_start: Callable[[int], None] = lambda pid: None,
-) -> str:
-    """Block until the command has ended. Return what went wrong, or "".
+) -> CommandResult:
+    """Block until the command has ended.
 
     Args:
         timeout: The name and the value of the setting after which the command's whole process group is killed.
@@ -57,7 +64,10 @@ def run_command(
                 if process.returncode is None:
                     os.killpg(process.pid, signal.SIGKILL)
     except subprocess.TimeoutExpired:
-        return f"was killed after {timeout_s:g} s ({setting})"
+        return CommandResult(f"was killed after {timeout_s:g} s ({setting})")
     except (OSError, ValueError) as error:  # whose text may quote a secret argument
-        return f"cannot be started ({getattr(error, 'strerror', None) or type(error).__name__})"
-    return f"ended with code {process.returncode}" if process.returncode else ""
+        return CommandResult(
+            f"cannot be started ({getattr(error, 'strerror', None) or type(error).__name__})"
+        )
+    code = process.returncode
+    return CommandResult(f"ended with code {code}" if code else "", code)

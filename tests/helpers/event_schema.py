@@ -110,8 +110,9 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "run_steps": maybe(POSITIVE),
         "last_step": maybe(POSITIVE),
     },
-    "alert": {"source": TEXT},
-    "waiting": {"brief": TEXT},
+    "alert": {"source": TEXT, "absent_publisher": WHOLE},
+    "drain": {"is_planned": lambda v: isinstance(v, bool)},
+    "waiting": {"brief": TEXT, "is_download": lambda v: isinstance(v, bool)},
     "outlier": {"norm": SECONDS},
     "inner": {"mfu": SECONDS, "deadline": SECONDS, "steps": POSITIVE},
     "validation": {

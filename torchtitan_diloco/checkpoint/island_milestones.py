@@ -24,7 +24,7 @@ from torchtitan_diloco.checkpoint.milestones import (
 from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, TOKENIZER
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
 from torchtitan_diloco.errors import unwritable
-from torchtitan_diloco.observe.events import PUBLISHER_ABSENT, Trace
+from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.origin import first_step
 from torchtitan_diloco.runtime import follow, report_only
 
@@ -108,12 +108,14 @@ class IslandMilestones:
             return
         is_absent = str(self._publisher) not in outer["members"]
         if is_absent or self._lacks_publisher:
+            fields: dict[str, Any] = {"absent_publisher": self._publisher} if is_absent else {}
             text = (
-                f"{PUBLISHER_ABSENT.format(self._publisher)} at step {step}; unless it catches up, run "
+                f"island {self._publisher}, which runs milestones.command, was not in the run at step {step}; "
+                "unless it catches up, run "
                 f"`torchtitan-diloco publish FILE --island {self._trace.island}` at this island's site, or change "
                 "milestones.island"
             )
-            self._trace.alert(ALERT, text if is_absent else "")
+            self._trace.alert(ALERT, text if is_absent else "", **fields)
         self._lacks_publisher = is_absent
 
 

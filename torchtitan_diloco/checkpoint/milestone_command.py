@@ -28,18 +28,19 @@ from torchtitan_diloco.checkpoint.milestones import MANIFEST, Milestone, milesto
 from torchtitan_diloco.config.schema.milestones import MilestonesConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import unwritable
+from torchtitan_diloco.observe.events import MILESTONE_COMMAND
 from torchtitan_diloco.runtime import report_only, start_thread
-from torchtitan_diloco.user_command import program_of, run_command
+from torchtitan_diloco.user_command import CommandResult, program_of, run_command
 
 logger = logging.getLogger(__name__)
 
 SETTING = "milestones.command"
-ALERT = "milestone_command"
+ALERT = MILESTONE_COMMAND
 LOG = "command.log"
 POLL_S = 2.0
 _STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-_SIGNALLED = {f"ended with code {code}" for number in _STOP_SIGNALS for code in (-number, 128 + number)}
-"""The results of a command that such a signal has ended. A shell adds 128 to the signal of its child."""
+_SIGNALLED = {code for number in _STOP_SIGNALS for code in (-number, 128 + number)}
+"""The exit codes of a command that such a signal has ended. A shell adds 128 to the signal of its child."""
 
 Finish = Callable[[Callable[[], object]], None]
 
@@ -178,13 +179,13 @@ class MilestoneCommand:
         is_kept = _presence(milestone)
         # The process may learn of a stop long after the command, as while it compiles. So one signal is never a failure.
         for _ in range(2):
-            problem = self._run(milestone, discarded, is_kept)
+            problem, code = self._run(milestone, discarded, is_kept)
             if problem:
                 self._is_closed.wait(POLL_S)
             if problem and (self._must_stop() or not is_kept()):
                 logger.warning("%s is interrupted at step %d", SETTING, milestone.step)
                 return
-            if problem not in _SIGNALLED:
+            if code not in _SIGNALLED:
                 break
         for step in () if problem else discarded:
             progress.begun.pop(step, None)
@@ -208,7 +209,7 @@ class MilestoneCommand:
             )
         return f"{SETTING}: {'; '.join(found)}" if found else ""
 
-    def _run(self, milestone: Milestone, discarded: list[int], is_kept: Callable[[], bool]) -> str:
+    def _run(self, milestone: Milestone, discarded: list[int], is_kept: Callable[[], bool]) -> CommandResult:
         """Return what went wrong, or "". The command is killed if its milestone is discarded meanwhile."""
         variables = self._environment | {
             "DILOCO_MILESTONE_PATH": str(milestone.path),
@@ -232,14 +233,14 @@ class MilestoneCommand:
                 else nullcontext(variables) as environment,
             ):
                 log.write(f"---- step {milestone.step}, {time.strftime('%F %T')}\n".encode())
-                problem = run_command(
+                result = run_command(
                     self._config.command, environment, timeout, output=log, on_start=self._started
                 )
                 with suppress(OSError):  # a full disk does not change the command's result
-                    log.write(f"---- the command {problem or 'succeeded'}\n".encode())
-                return problem
+                    log.write(f"---- the command {result.problem or 'succeeded'}\n".encode())
+                return result
         except OSError as error:
-            return f"cannot be started ({error.strerror})"
+            return CommandResult(f"cannot be started ({error.strerror})")
         finally:
             self._pid = None
             is_over.set()

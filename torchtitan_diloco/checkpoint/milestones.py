@@ -28,7 +28,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
     step_of,
 )
 from torchtitan_diloco.durable import sync, write_whole
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import Damaged, Finding, UserError
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
 
@@ -77,7 +77,7 @@ class Milestone:
         try:
             state = OuterParts().read(self.path, tensors, allocate)
         except UserError as error:
-            why = Finding.of(error).message.removeprefix("checkpoint.folder: ")
+            why = error.problem if isinstance(error, Damaged) else Finding.of(error).message
             raise UserError(f"{why}; choose another milestone") from error
         if state is None:
             raise UserError(f"the milestone {self.path} has no outer state; choose another milestone")

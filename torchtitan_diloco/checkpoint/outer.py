@@ -20,7 +20,7 @@ import xxhash
 
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, HashingReader
 from torchtitan_diloco.durable import sync, write_whole
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import Damaged, Finding
 from torchtitan_diloco.outer import safetensors_io
 from torchtitan_diloco.outer.offload import remember_file
 from torchtitan_diloco.outer.sharded import ShardedTensor
@@ -225,13 +225,13 @@ def _read(path: Path, size: int, digest: str, lend: bool) -> torch.Tensor:
     return tensor
 
 
-def _damaged(path: Path, why: str) -> UserError:
-    return UserError(
-        Finding(
-            f"checkpoint.folder: {path} is damaged ({why})",
-            f"remove {path.parent} to resume from an older one",
-        )
+def _damaged(path: Path, why: str) -> Damaged:
+    problem = f"{path} is damaged ({why})"
+    error = Damaged(
+        Finding(f"checkpoint.folder: {problem}", f"remove {path.parent} to resume from an older one")
     )
+    error.problem = problem
+    return error
 
 
 def _link(source: Path, target: Path) -> bool:

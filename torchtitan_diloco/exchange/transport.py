@@ -172,6 +172,7 @@ class Waiting:
         slot: The slot concerned, if any.
         brief: ``why`` before `more` added to it; "" if nothing was added.
         late: The islands that have yet to reach the slot.
+        is_download: The island is receiving the run's state.
     """
 
     target: str | tuple[int, ...]
@@ -180,6 +181,7 @@ class Waiting:
     slot: int | None = None
     brief: str = ""
     late: tuple[int, ...] = ()
+    is_download: bool = False
 
     def more(self, words: str) -> "Waiting":
         """Return a copy with text appended to the reason."""

@@ -108,7 +108,7 @@ def stored_run(run: Subject) -> Iterator[str]:
 def sites(run: Subject) -> Iterator[str]:
     config = run.config
     if any(map(no_spool_folder, run.views)):  # loading accepts this, since the hub needs no such folder
-        yield Finding(NO_SPOOL_FOLDER, "set it, here or with --transport.dir", severity="error")
+        yield NO_SPOOL_FOLDER
     yield from _errors(broken_transport(config, sites_of(config, run.resolved.path)))
     known = site_names(run.resolved.path)
     for i, table in enumerate(config.islands):

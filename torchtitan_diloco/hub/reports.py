@@ -25,9 +25,10 @@ from torchtitan_diloco.net import spool_files
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import body_of
 from torchtitan_diloco.net.inbox import Inbox
+from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.reports import ROUTE, membership_report, report_folder
 from torchtitan_diloco.net.validation import decoded
-from torchtitan_diloco.observe.summary.model import ACTIVE, UNVERSIONED, HubState, IslandReport, Run
+from torchtitan_diloco.observe.summary.model import ACTIVE, HubState, IslandReport, Run
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
 from torchtitan_diloco.observe.summary.stored import (
     Received,
@@ -167,7 +168,11 @@ class Reports:
             figures[island] | member | {"step": member["step"] or figures[island]["step"] or 0}
             for island, member in self._members().items()
         ]
-        return status_of(self._service.hub) | {"islands": islands, "hub_version": __version__}
+        return status_of(self._service.hub) | {
+            "islands": islands,
+            "hub_version": __version__,
+            "protocol": PROTOCOL,
+        }
 
     def close(self) -> None:
         """Store the last reports. Call after the event loop has ended."""
@@ -199,8 +204,6 @@ class Reports:
     def _accept(self, sender: Member, body: bytes, may_be_late: bool = False) -> None:
         """Take a report, which ``may_be_late`` if a mirror has carried it. Raises RequestError."""
         report = decoded(body, IslandReport, "report")
-        if report.summary.origin is not None:
-            report.summary.package_version = report.summary.package_version or UNVERSIONED
         known = self._latest.get(sender.island)
         if member := self._members().get(sender.island):
             if member["incarnation"] == sender.incarnation:

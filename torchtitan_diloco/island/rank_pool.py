@@ -225,7 +225,8 @@ class RankPool:
                     self._values.pop(key, None)
             self._send((self._spread(tag, body, branches_of(self.rank, ranks), own), []), caller, tag)
         except Exception as error:  # noqa: BLE001 - raised on rank 0
-            if not any(note.startswith("on rank ") for note in getattr(error, "__notes__", ())):
+            if not hasattr(error, "failed_rank"):  # otherwise it only passes through this rank
+                error.failed_rank = self.rank  # type: ignore[attr-defined]
                 error.add_note(f"on rank {self.rank}: {traceback.format_exc()}")
             with suppress(RuntimeError):  # as in ``_serve``
                 self._send((None, [_picklable(error)]), caller, tag)

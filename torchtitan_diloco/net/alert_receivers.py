@@ -146,6 +146,8 @@ def _run(command: list[str], timeout_s: float, show_output: bool, message: Messa
     }
     output = None if show_output else subprocess.DEVNULL
     timeout = "alerts.timeout_s", timeout_s
-    if problem := run_command(command, environment, timeout, text=f"{message.line()}\n", output=output):
+    if problem := run_command(
+        command, environment, timeout, text=f"{message.line()}\n", output=output
+    ).problem:
         remedy = "" if show_output else "; `torchtitan-diloco alerts test` shows its output"
         raise UserError(f"{COMMAND}: {program_of(command)} {problem}{remedy}")

@@ -10,13 +10,15 @@ from urllib.parse import urlsplit
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.errors import Unanswered, UserError, os_reason
+from torchtitan_diloco.errors import Finding, Unanswered, UserError, os_reason
 from torchtitan_diloco.process import LAUNCHER_PID
 
 WAIT_S = 30.0
 """How long an island waits for a Lighthouse that was started with it, or is being started again."""
-NO_SPOOL_FOLDER = (
-    'transport.dir is empty: with transport.kind = "spool" it names the folder that is mirrored to the hub'
+NO_SPOOL_FOLDER = Finding(
+    'transport.dir is empty: with transport.kind = "spool" it names the folder that is mirrored to the hub',
+    "set it, here or with --transport.dir",
+    severity="error",
 )
 TRY_S = 3.0
 RETRY_S = 0.5
@@ -50,25 +52,28 @@ def no_spool_folder(config: RunConfig) -> bool:
     return config.transport.traits.hub_files and needs_hub(config) and not config.transport.dir
 
 
-def missing_rendezvous(config: RunConfig) -> str:
-    """Return an error message if a setting needed to find the other islands is missing, otherwise ""."""
+def missing_rendezvous(config: RunConfig) -> Finding | None:
+    """Return the problem if a setting needed to find the other islands is missing."""
     if no_spool_folder(config):
         return NO_SPOOL_FOLDER
     if config.transport.traits.hub_http and needs_hub(config) and not config.transport.urls:
         # Reachability is checked on join, because the hub may be accessible only through a proxy.
-        return (
-            "transport.urls is empty: start a hub with `torchtitan-diloco hub serve FILE.toml` and give its address "
-            '(["http://HOST:PORT"])'
+        return Finding(
+            "transport.urls is empty",
+            'start a hub with `torchtitan-diloco hub serve FILE.toml` and give its address (["http://HOST:PORT"])',
         )
     address = config.lighthouse.address
     if not needs_lighthouse(config):
-        return ""
+        return None
     if not address:
-        return (
-            "lighthouse.address is empty: start one with `torchtitan-diloco lighthouse` and give its address "
-            '(http://HOST:PORT), or set semi_sync.method = "none" to train one island alone'
+        return Finding(
+            "lighthouse.address is empty",
+            "start one with `torchtitan-diloco lighthouse` and give its address (http://HOST:PORT), or set "
+            'semi_sync.method = "none" to train one island alone',
         )
-    return "" if host_and_port(address) else f"lighthouse.address = {address}: write it as http://HOST:PORT"
+    if not host_and_port(address):
+        return Finding(f"lighthouse.address = {address}", "write it as http://HOST:PORT")
+    return None
 
 
 def moved_address(config: RunConfig) -> str:
@@ -103,8 +108,8 @@ def await_lighthouse(
 
     Raises Unanswered when there is none within ``WAIT_S`` or lighthouse.patience_s, whichever is shorter.
     """
-    if why := missing_rendezvous(config):
-        raise UserError(why)
+    if problem := missing_rendezvous(config):
+        raise UserError(problem)
     if not needs_lighthouse(config):
         return
     address = config.lighthouse.address

@@ -1,6 +1,7 @@
 """How islands' reports travel to the hub, and from there to `status` and `report`."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
@@ -8,8 +9,9 @@ from urllib.parse import urlsplit
 import httpx
 import msgspec
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import OtherRelease, UserError
 from torchtitan_diloco.net.http_client import make_client, route_to
+from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
 from torchtitan_diloco.net.spool_files import folders
 from torchtitan_diloco.net.tls import client_context, distrust
 from torchtitan_diloco.observe.summary.model import IslandReport, Run, Summary, Totals
@@ -25,7 +27,7 @@ PHASE_STATES = {
 
 
 def report_folder(spool: Path, run_id: str) -> Path:
-    """Return a spool's folder for reports. It is beside the run's messages, where older hubs do not look."""
+    """Return a spool's folder for reports. It is beside the run's messages."""
     up = folders(spool, run_id)[0]
     return up.with_name(f"{up.name}.reports")
 
@@ -36,6 +38,14 @@ def membership_report(member: Mapping[str, Any]) -> IslandReport:
     if reason == "done":
         state, reason = "done", ""
     return IslandReport(Summary(state=state, reason=reason, totals=Totals(step=member["step"])))
+
+
+class _HubRelease(msgspec.Struct):
+    """The fields of a hub's /status that no release may change."""
+
+    run: str
+    hub_version: str = ""
+    protocol: int = UNNUMBERED
 
 
 class RemoteRun:
@@ -59,18 +69,19 @@ class RemoteRun:
     def read(self) -> Run:
         response = self._get("/reports")
         try:
-            if response.status_code != httpx.codes.NOT_FOUND:
-                run = msgspec.json.decode(response.content, type=Run)
-                if run.hub is None and not run.has_old_hub:  # a hub of 0.2.0, or `status --serve`
-                    run.has_old_hub = self._get("/status").is_success
-                return run
-            status = self._get("/status").json()  # a hub of 0.1.0
-            islands = {one["island"]: membership_report(one) for one in status["islands"]}
-            return Run(status["run"], islands, has_old_hub=True)
-        except (ValueError, KeyError, TypeError):
-            raise UserError(
+            return msgspec.json.decode(response.content, type=Run)
+        except ValueError:
+            raise self._other_release() or UserError(
                 f"{self._url} did not return a run (HTTP {response.status_code}); give the address of a hub"
             ) from None
+
+    def _other_release(self) -> OtherRelease | None:
+        """Return the error for a hub of another release, whose reports have another form."""
+        with suppress(ValueError):
+            hub = msgspec.json.decode(self._get("/status").content, type=_HubRelease)
+            if hub.protocol != PROTOCOL:
+                return other_release(hub.protocol, hub.hub_version, here="this machine", there="the hub")
+        return None
 
     def _reply(self, response: httpx.Response, kind: type[T], unknown: str, remedy: str) -> T:
         """Decode a response. ``unknown`` describes a server that lacks the route; ``remedy`` follows a garbled reply."""

@@ -11,6 +11,7 @@ from typing import Any
 from torchtitan_diloco.durable import Lines, write_whole
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.runtime import time
+from torchtitan_diloco.store.migrations import events as migrations
 
 logger = logging.getLogger(__name__)
 
@@ -24,8 +25,8 @@ TOGETHER = "TORCHTITAN_DILOCO_TOGETHER"
 """Environment variable that is not empty if `run` has started the Lighthouse and all of the run's islands."""
 JOBS_LEFT = "DILOCO_JOBS_LEFT"
 """Environment variable with the number of jobs that follow this one in its Slurm chain; unset if that is unknown."""
-PUBLISHER_ABSENT = "island {}, which runs milestones.command, was not in the run"
-"""How the alert begins that the other islands then raise at each milestone."""
+MILESTONE_COMMAND = "milestone_command"
+"""The alert about ``milestones.command``."""
 NOT_JOINED = "not_joined"
 """The alert of a job that could not join the run. Unlike the others it outlasts a restart, until the island joins."""
 
@@ -33,8 +34,7 @@ NOT_JOINED = "not_joined"
 def describe_wait(event: dict[str, Any]) -> str:
     """Format a `waiting` event as "whom (why)"."""
     whom = event.get("for")
-    # Before 0.6.0, only a semicolon marked where the addresses and the progress begin.
-    why = str(event.get("brief") or str(event.get("why") or "").partition(";")[0])
+    why = str(event.get("brief") or migrations.brief_of_wait(str(event.get("why") or "")))
     names = ", ".join(map(str, whom)) if isinstance(whom, list) else str(whom or "")
     if isinstance(whom, list) and whom:
         names = f"island{'s' * (len(whom) > 1)} {names}"
@@ -87,14 +87,14 @@ class Trace:
         for notify in (self.listener, *self.observers):
             notify({**head, **fields})
 
-    def alert(self, kind: str, message: str, source: str = "") -> None:
+    def alert(self, kind: str, message: str, source: str = "", **fields: Any) -> None:
         """Have `run`, `status`, the dashboard and /metrics show an alert, until an empty one of the same kind or a restart.
 
         ``source`` is "hub" for an alert that the island only passes on.
         """
         if message and self.folder is not None:
             logger.warning("island %d: %s", self.island, message)
-        self.event("alert", kind=kind, message=message, **({"source": source} if source else {}))
+        self.event("alert", kind=kind, message=message, **({"source": source} if source else {}), **fields)
 
     def state(self, state: str, reason: str = "", phase: str = "") -> None:
         """Record ``state`` ("running", "done", "resume" or "fatal") and the ``phase`` in which the island stopped."""

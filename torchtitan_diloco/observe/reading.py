@@ -120,7 +120,7 @@ class IslandState:
     phase: str = ""
     """Where the island stopped; "guard" after too many rejected deltas."""
     cause: str = ""
-    """`HUB` if the hub was down or refused the island. It is not a phase, because queued job scripts act on those."""
+    """`HUB` if the hub was down or refused the island, or `SHORT_JOB`. Queued job scripts act on phases, not on this."""
 
 
 UNMERGED: Final = "unmerged"
@@ -128,6 +128,7 @@ UNMERGED: Final = "unmerged"
 NEVER_MERGED: Final = "never merged"
 """The phase of an island that left because none of this launch's work was merged."""
 HUB = "hub"
+SHORT_JOB = "short job"
 
 
 def read_state(island_folder: str | Path) -> IslandState | None:

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -63,8 +64,7 @@ def _versions() -> Probe:
 
 def defect(rows: Sequence[Row]) -> str:
     """Describe the node's defects; "" if it is healthy, or possibly just slow or misconfigured."""
-    broken = [row for row in rows if row.outcome == "fail" and row.remedy == BAD]
-    return "; ".join(row.seen for row in broken if not row.seen.startswith("no answer"))
+    return "; ".join(row.seen for row in rows if row.is_defect)
 
 
 def await_released_gpus() -> None:
@@ -127,7 +127,7 @@ def _gpus(ranks: int, folder: Path) -> Probe:
             rows = [_count(probe, len(gpus), given, ranks), *(probe.row("warn", s, remedy) for s in cached)]
         return [*rows, *_driver(report.findtext("cuda_version", ""), inspect(sys.executable)["cuda"] or "")]
 
-    probe = Probe("GPUs", "here", os.uname().nodename, BAD, look)
+    probe = Probe("GPUs", "here", os.uname().nodename, BAD, look, blames_node=True)
     return probe
 
 
@@ -211,7 +211,7 @@ def _local(folder: str) -> Probe:
             if there != Path(folder).absolute():  # not mounted in the container, which is not a node defect
                 return [probe.row("fail", f"it does not exist here, and {there} {problem}")]
             broken = any(words in problem for words in ("read-only file system", "input/output error"))
-            return [probe.row("fail", problem, BAD if broken else None)]
+            return [replace(probe.row("fail", problem, BAD if broken else None), is_defect=broken)]
         return [probe.row("ok" if free > 1e9 else "warn", f"{size(free)} free")]
 
     probe = Probe("node's storage", "here", folder, "set TMPDIR to a node-local folder with free space", look)

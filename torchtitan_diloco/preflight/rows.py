@@ -4,7 +4,7 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from torchtitan_diloco.errors import Finding, UserError
@@ -24,6 +24,7 @@ class Row:
         place: Address or path.
         seen: Observation.
         remedy: Corrective action, if one is needed.
+        is_defect: The node is broken, and not just slow or misconfigured.
     """
 
     name: str
@@ -32,6 +33,7 @@ class Row:
     outcome: Outcome
     seen: str
     remedy: str = ""
+    is_defect: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +49,16 @@ class Probe:
     remedy: str
     look: Callable[[float], list[Row]]
 
+    blames_node: bool = False
+    """Whether a failure with the default remedy is a defect of the node."""
+
     def row(self, outcome: Outcome, seen: str, remedy: str | None = None) -> Row:
         """Build a row of this probe. ``remedy`` overrides the default; an "ok" row has none."""
         advice = self.remedy if remedy is None else remedy
-        return Row(self.name, self.way, self.place, outcome, seen, "" if outcome == "ok" else advice)
+        is_defect = self.blames_node and outcome == "fail" and remedy is None
+        return Row(
+            self.name, self.way, self.place, outcome, seen, "" if outcome == "ok" else advice, is_defect
+        )
 
     def row_of(self, outcome: Outcome, finding: Finding) -> Row:
         """Build the row of a finding, with this probe's remedy if the finding has none."""
@@ -73,7 +81,7 @@ def look(probes: Sequence[Probe], until: float, began: float | None = None) -> l
     late = f"no answer within {until - began:.0f} s"
     rows = []
     for probe, future in zip(probes, futures, strict=True):
-        rows += future.result() if future.done() else [probe.row("fail", late)]
+        rows += future.result() if future.done() else [replace(probe.row("fail", late), is_defect=False)]
     return rows
 
 

@@ -63,7 +63,7 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
         if broken := list(broken_at(config, profile)):
             return [transport.row("fail", why, "correct that setting for this island") for why in broken]
         if lacks := missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind))):
-            return [transport.row("fail", *lacks.split(": ", 1))]
+            return [transport.row_of("fail", lacks)]
         if kind != config.transport.kind:
             seen = (
                 f"{profile.name} has no outbound network, so `slurm submit` uses the {kind} checked here, but "

@@ -8,7 +8,7 @@ from torchtitan_diloco.checkpoint.rollbacks import (
     damaged_request,
     newest_request,
 )
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import Damaged, Finding, UserError
 from torchtitan_diloco.observe.rollback_requests import requested_generation, run_folder_of
 from torchtitan_diloco.outer.state import OuterState
 
@@ -54,7 +54,7 @@ class RollbackRequests:
             saved = OuterParts().read(request.path, allocate=lambda name: storage.new_values(_fragment(name)))
             state.restore(request.outer, saved[1] if saved else {})
         except (UserError, ValueError) as error:
-            why = Finding.of(error).message.removeprefix("checkpoint.folder: ")
+            why = error.problem if isinstance(error, Damaged) else Finding.of(error).message
             raise damaged_request(request.path, why) from error
         return True
 

@@ -71,5 +71,5 @@ def wait_for(
 def report(trace: Trace, waiting: Waiting) -> None:
     """Trace and log what the island is waiting for."""
     fields = {"for": waiting.target, "since": waiting.since, "why": waiting.why}
-    trace.event("waiting", **fields, brief=waiting.brief or waiting.why)
+    trace.event("waiting", **fields, brief=waiting.brief or waiting.why, is_download=waiting.is_download)
     logger.info("waiting (%.0f s so far) for %s", time.time() - waiting.since, waiting)

@@ -18,7 +18,7 @@ from torchtitan_diloco.checkpoint.command_progress import progress_in
 from torchtitan_diloco.checkpoint.milestone_command import Publisher
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
 from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
-from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED, IslandState, read_state
+from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import STARTS, WAITED, Progress, read_progress, record
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, EXTENDED
@@ -36,8 +36,6 @@ MIN_WAIT_S = 600
 """A wait for other islands counts as at least this long, which limits the number of requeues."""
 LIMIT_S = 60
 """SIGTERM this close to the end of the walltime means the time limit, and not a cancellation or preemption."""
-TOO_SHORT = ("walltime.slack_s: the whole job", "walltime.margin_s: the whole job")
-"""How the trainer's refusal of a job begins that has no time for a step."""
 HUNG_START_UP = 128 + signal.SIGALRM
 """Exit code of a step that the script has ended because it did not start in time."""
 PUBLISH_START_S = 300
@@ -211,7 +209,7 @@ class Supervisor:
             self._after_wait(
                 self._record_outage("the island has trained in this run, but now cannot join it", island)
             )
-        elif island.state == "fatal" and island.reason.startswith(TOO_SHORT) and self._is_short():
+        elif island.cause == SHORT_JOB and self._is_short():
             self._do("log", island.reason)
             self._end_at_limit(EXIT_USAGE, island.reason)
         elif island.state == "fatal" and not self._may_pass(island):

@@ -78,8 +78,8 @@ def test_one_that_comes_a_little_later_is_waited_for(
 @pytest.mark.parametrize(
     "address, message",
     [
-        ("", "lighthouse.address is empty: start one with `torchtitan-diloco lighthouse`"),
-        ("http://host", "lighthouse.address = http://host: write it as http://HOST:PORT"),
+        ("", "lighthouse.address is empty; start one with `torchtitan-diloco lighthouse`"),
+        ("http://host", "lighthouse.address = http://host; write it as http://HOST:PORT"),
     ],
 )
 def test_what_is_no_address_is_refused_without_waiting(config: RunConfig, address: str, message: str) -> None:

@@ -15,7 +15,7 @@ from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marke
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.island.lifecycle.disk_watch import DiskWatch
 from torchtitan_diloco.launcher.display import AlertFeed
-from torchtitan_diloco.observe.events import PUBLISHER_ABSENT, Trace
+from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.summary import folder
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.summary.model import HubReport, HubState
@@ -325,14 +325,22 @@ def test_status_combines_the_folders_of_several_sites(capsys):
     assert dispatch(["status", "site0", "other"]) == 2 and "different runs" in capsys.readouterr().err
 
 
-def test_a_missing_command_outlasts_the_run_until_its_island_has_finished_too():
-    log = started(0).train(10).event("alert", kind="milestone_command", message=PUBLISHER_ABSENT.format(1))
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"message": "any words", "absent_publisher": 1},
+        {"message": "island 1, which runs milestones.command, was not in the run at step 5"},
+    ],
+    ids=["today", "0.9.0"],
+)
+def test_a_missing_command_outlasts_the_run_until_its_island_has_finished_too(fields):
+    log = started(0).train(10).event("alert", kind="milestone_command", **fields)
     log.event("end", tokens=1)
     assert active(log) == [("milestone_command", 0)]
     assert not active(log, started(1).train(10).event("end", tokens=1))
 
 
 def test_a_missing_command_counts_if_its_island_finished_before_the_run_was_extended():
-    log = started(0).train(30).event("alert", kind="milestone_command", message=PUBLISHER_ABSENT.format(1))
+    log = started(0).train(30).event("alert", kind="milestone_command", message="absent", absent_publisher=1)
     earlier = started(1).train(10).event("end", tokens=1)
     assert ("milestone_command", 0) in active(log.event("end", tokens=1), earlier)

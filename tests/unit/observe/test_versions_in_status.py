@@ -9,16 +9,15 @@ from typing import Any
 from unittest import mock
 
 import httpx
-import msgspec
 import pytest
 
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED, RELEASES
 from torchtitan_diloco import __version__
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reports import RemoteRun
-from torchtitan_diloco.observe.summary.model import UNVERSIONED, Run
-from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.observe.summary.model import UNVERSIONED
 
 ROOT = Path(__file__).parents[3]
 
@@ -81,12 +80,14 @@ def test_a_report_that_an_old_hub_stored_has_no_version(status: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "routes, expected",
-    [(["/status"], UNVERSIONED), (["/status", "/reports"], UNVERSIONED), (["/reports"], None)],
-    ids=["hub of 0.1.0", "hub of 0.2.0", "status --serve"],
+    "status, words",
+    [
+        ({"run": "run", "islands": []}, "the hub runs 0.9.0 or older.*upgrade the hub"),
+        ({"run": "run", "hub_version": "9.0.0", "protocol": 99}, "the hub runs 9.0.0.*upgrade this machine"),
+        ({"other": "server"}, "give the address of a hub"),
+    ],
 )
-def test_a_server_without_a_hub_report_is_an_old_hub_or_none(routes: list[str], expected: str | None) -> None:
-    bodies = {"/status": b'{"run": "run", "islands": []}', "/reports": msgspec.json.encode(Run("run"))}
-    answer = lambda path: httpx.Response(200 if path in routes else 404, content=bodies[path])
-    with mock.patch.object(RemoteRun, "_get", side_effect=answer):
-        assert run_status(RemoteRun("http://127.0.0.1:1").read())["hub_version"] == expected
+def test_reports_of_another_form_name_the_side_to_upgrade(status: dict[str, Any], words: str) -> None:
+    answers = {"/status": httpx.Response(200, json=status), "/reports": httpx.Response(404)}
+    with mock.patch.object(RemoteRun, "_get", side_effect=answers.get), pytest.raises(UserError, match=words):
+        RemoteRun("http://127.0.0.1:1").read()

@@ -1,5 +1,6 @@
 """Preflight checks of a compute node."""
 
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +14,7 @@ from torchtitan_diloco.island.lifecycle.lease import OVER, Lease
 from torchtitan_diloco.planning.resources import node_memory
 from torchtitan_diloco.preflight import node
 from torchtitan_diloco.preflight.job import job_rows
-from torchtitan_diloco.preflight.rows import Row, look
+from torchtitan_diloco.preflight.rows import Probe, Row, look
 from torchtitan_diloco.units import size
 
 GPU = """<gpu id="0"><fb_memory_usage><total>81559 MiB</total><used>{used} MiB</used></fb_memory_usage>
@@ -93,8 +94,11 @@ def test_what_may_not_be_the_nodes_fault_leaves_it_in(
     command("nvidia-smi", "echo 'cannot find libnvidia-ml.so'; exit 12")  # an image without it
     found = rows_of()
     assert found["GPUs"].outcome == "warn" and node.defect([*found.values()]) == ""
-    slow = Row("GPUs", "here", "n7", "fail", "no answer within 9 s", node.BAD)
-    assert node.defect([slow]) == ""
+    is_over = threading.Event()
+    hanging = Probe("GPUs", "here", "n7", node.BAD, lambda until: is_over.wait() and [], blames_node=True)
+    (slow,) = look([hanging], until=0.0)
+    is_over.set()
+    assert slow.outcome == "fail" and node.defect([slow]) == ""
 
 
 def test_folder_missing_in_a_container_is_not_a_node_defect(

@@ -167,11 +167,11 @@ def test_what_the_profile_does_not_know_or_is_not_sure_of_is_a_warning(slurm: Ca
         ),
         (
             ("run.toml", "--site", "cloud", "--transport.urls", "[]"),
-            "transport.urls is empty: start a hub",
+            "transport.urls is empty; start a hub",
         ),
         (
             ("run.toml", "--site", "cloud", "--transport.kind", "gloo"),
-            "lighthouse.address is empty: start one",
+            "lighthouse.address is empty; start one",
         ),
     ],
 )

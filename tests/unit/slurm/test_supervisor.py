@@ -4,16 +4,19 @@ import json
 import os
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from tests.helpers.fake_slurm import RUN
+from torchtitan_diloco import train
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import WalltimeConfig
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
+from torchtitan_diloco.net.protocol import UNNUMBERED, other_release
 from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED
 from torchtitan_diloco.slurm import nodes
@@ -78,6 +81,13 @@ class Job:
         trace.cause = cause
         trace.state(state, reason, phase)
         trace.close()
+        self._elapsed_s += after_s
+        return self._ask(launched="1", **values)
+
+    def fail(self, error: UserError, after_s: int = 60, **values: str) -> "Job":
+        """End with the state that the trainer records for ``error``."""
+        with mock.patch.dict(os.environ, {INCARNATION: self.environment[INCARNATION], "RANK": "0"}):
+            train.report(error, load_config("trial.toml"), "config", str(error), ISLAND)
         self._elapsed_s += after_s
         return self._ask(launched="1", **values)
 
@@ -453,14 +463,26 @@ def test_a_short_job_that_is_cancelled_or_drained_stays_away(how: str) -> None:
 
 @pytest.mark.parametrize("state", ["resume", "running", "fatal"])
 def test_gaps_without_a_checkpoint_ask_for_more_time_and_do_not_stop_the_chain(state: str) -> None:
-    reason = ""
-    if state == "fatal":
-        with pytest.raises(UserError) as refusal:
-            Walltime(WalltimeConfig(minutes=1, margin_s=100), ISLAND, {})
-        reason = str(refusal.value)
     for _ in range(5):
-        answer = in_gap().end(state, reason, after_s=HOUR - 100, warned="1").answer
+        job = in_gap()
+        if state == "fatal":
+            with pytest.raises(UserError) as refusal:
+                Walltime(WalltimeConfig(minutes=1, margin_s=100), ISLAND, {})
+            answer = job.fail(refusal.value, after_s=HOUR - 100, warned="1").answer
+        else:
+            answer = job.end(state, after_s=HOUR - 100, warned="1").answer
         assert answer["requeue_job"][1:] == ["TimeMin=120"] and "give_up" not in answer
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_another_release_never_cancels_the_chain(has_checkpoint: bool) -> None:
+    if has_checkpoint:
+        Job().end("resume", saved=10)
+    error = other_release(UNNUMBERED, "", here="island 0", there="island 1")
+    for _ in range(5):  # more than the tries of a chain
+        job = Job().fail(error)
+        assert "requeue_job" in job.answer and "upgrade island 1" in job.log
+        assert not {"give_up", "cancel_successors"} & job.answer.keys()
 
 
 def test_a_short_job_still_stops_the_chain_for_crashes_and_wrong_settings() -> None:

@@ -682,7 +682,7 @@ class Rendezvous:
     def _copy(self, state: OuterState, source: Peer, *, whole: bool, has_offers: bool = False) -> Joined:
         """Copy the source's state, or only its newer fragments, into ``state``. Only differences are transferred."""
         began = time.monotonic()
-        self._note(Waiting((source.island,), time.time(), f"its state, from {source.url}"))
+        self._note(Waiting((source.island,), time.time(), f"its state, from {source.url}", is_download=True))
         with PeerClient(source.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
             offered = client.state()
             if has_offers and loses_to(state.describe(), offered["state"]):

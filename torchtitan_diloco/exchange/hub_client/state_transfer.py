@@ -116,7 +116,9 @@ class StateTransfer:
     def _download(self, state: OuterState, joining: bool) -> DownloadedState:
         """Copy the hub's state into ``state``; a member needs only the newer fragments."""
         began = time.monotonic()
-        self._connection.show(Waiting(f"the hub at {self._connection.url}", time.time(), "its state"))
+        self._connection.show(
+            Waiting(f"the hub at {self._connection.url}", time.time(), "its state", is_download=True)
+        )
         is_resumed = self._offered is not None
         offered = self._offered or StateOffer.from_json(self._connection.ask("GET", "/state"))
         self._offered = None

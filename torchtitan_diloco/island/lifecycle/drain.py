@@ -48,6 +48,8 @@ class DrainFlag:
         self.reason = ""
         self.phase: Phase | UnmergedPhase | None = None
         """This rank's phase when the drain was requested."""
+        self.is_planned = False
+        """Whether a signal or the walltime has requested the drain."""
         self.failure: Exception | None = None
         """The error of a thread without which training cannot continue, or even drain."""
 
@@ -59,10 +61,11 @@ class DrainFlag:
         return self
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        self.request(signal.Signals(number).name)
+        self.request(signal.Signals(number).name, is_planned=True)
 
-    def request(self, reason: str, phase: UnmergedPhase | None = None) -> None:
+    def request(self, reason: str, phase: UnmergedPhase | None = None, *, is_planned: bool = False) -> None:
         if not self.reason:
+            self.is_planned = is_planned
             self.phase = phase or (self.doing if isinstance(self.doing, str) else self.doing())
             self.reason = reason  # set last: readers expect the phase to be set already
 
@@ -70,7 +73,7 @@ class DrainFlag:
         """Return whether to drain; with ``exchange``, also if an exchange starting now would not finish in time."""
         self.asked += 1
         if not self.reason and (why := self.due(exchange)):
-            self.request(why)
+            self.request(why, is_planned=True)
         return bool(self.reason)
 
     def raise_failure(self) -> None:

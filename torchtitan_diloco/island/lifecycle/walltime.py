@@ -14,7 +14,7 @@ import psutil
 from torchtitan_diloco.config.parsing.times import epoch_seconds
 from torchtitan_diloco.config.schema.diloco import WalltimeConfig
 from torchtitan_diloco.durations import UsualDuration
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import JobTooShort, UserError
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.process import LAUNCHER_PID
 from torchtitan_diloco.runtime import report_only, start_thread
@@ -114,10 +114,10 @@ class Walltime:
             )
 
     def _require_time(self, whole_s: float) -> None:
-        """Raise UserError if jobs of this length would only ever save and exit."""
+        """Raise JobTooShort if jobs of this length would only ever save and exit."""
         if whole_s <= (needs := self._margin_s()):
             setting = "walltime.slack_s" if self._config.margin_s is None else "walltime.margin_s"
-            raise UserError(
+            raise JobTooShort(
                 f"{setting}: the whole job lasts {whole_s:.0f} s ({self._source}), and the last {needs:.0f} s are reserved "
                 f"for saving; give it more time, or lower {setting}"
             )

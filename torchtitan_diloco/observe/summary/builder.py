@@ -9,7 +9,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
-from torchtitan_diloco.observe.events import NOT_JOINED, describe_wait
+from torchtitan_diloco.observe.events import MILESTONE_COMMAND, NOT_JOINED, describe_wait
 from torchtitan_diloco.observe.scores import mixture_loss
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.delay import DelayMeter
@@ -40,7 +40,6 @@ REORDER_S = 1.0
 """Threads may write events slightly out of order. A larger step back in time is a change of clock."""
 HANDLERS = {kind: f"_{kind.__name__.lower()}" for kind in get_args(records.Known)}
 SURVIVABLE = ("fork", "checkpoint", "amend")
-DOWNLOADS = ("its state", "a peer's state")  # reasons in the `waiting` events of a heal
 
 
 class SummaryBuilder(Struct):
@@ -358,6 +357,8 @@ class SummaryBuilder(Struct):
     def _alert(self, event: records.Alert, t: float) -> None:
         alerts = self.summary.hub_alerts if event.source == "hub" else self.summary.alerts
         alerts.pop(event.kind, None)
+        if event.kind == MILESTONE_COMMAND and event.source != "hub":
+            self.summary.absent_publisher = event.absent_publisher
         if event.message:
             alerts[event.kind] = event.message[:TEXT_LIMIT]
 
@@ -379,7 +380,7 @@ class SummaryBuilder(Struct):
     def _waiting(self, event: records.Waiting, t: float) -> None:
         summary = self.summary
         if summary.state in ACTIVE:
-            summary.state = "healing" if event.why.startswith(DOWNLOADS) else "waiting"
+            summary.state = "healing" if event.is_download else "waiting"
             wait = {"for": event.target, "why": event.why, "brief": event.brief}
             summary.waiting_for = describe_wait(wait)[:TEXT_LIMIT]
         self._booked_s += self._book(self._wait_cause(), event.since - self.zero if self._joined else 0.0, t)
@@ -485,7 +486,7 @@ class SummaryBuilder(Struct):
 
     def _drain(self, event: records.Drain, t: float) -> None:
         self._trained_to(event.step)
-        self._stop("stopped", event.reason)
+        self._stop("stopped", event.reason, event.is_planned)
         self._booked_t = t
 
     def _leave(self, event: records.Leave, t: float) -> None:
@@ -522,19 +523,19 @@ class SummaryBuilder(Struct):
             for point in (*points, *summary.latest_held_out):
                 point.tokens = min(point.tokens or 0, tokens)
 
-    def _stop(self, state: str, reason: str) -> None:
+    def _stop(self, state: str, reason: str, is_planned: bool | None = False) -> None:
         summary = self.summary
         summary.state, summary.reason, summary.waiting_for = state, reason[:TEXT_LIMIT], ""
-        self._fault(self._booked_t, outage_cause(state), summary.reason)
+        self._fault(self._booked_t, outage_cause(state), summary.reason, is_planned)
 
-    def _fault(self, t: float, kind: str, reason: str = "") -> None:
+    def _fault(self, t: float, kind: str, reason: str = "", is_planned: bool | None = False) -> None:
         """Record a fault, unless the island has not yet recovered from the previous one."""
         faults = self.summary.faults
         if faults and faults[-1].recovery_s is None:
             faults[-1].reason = faults[-1].reason or reason
         else:
             self.summary.fault_count += 1
-            faults.append(Fault(t, self.summary.totals.step, kind, reason))
+            faults.append(Fault(t, self.summary.totals.step, kind, reason, is_planned=is_planned))
             del faults[: -self.points]
 
 

@@ -125,7 +125,6 @@ def combine(views: Sequence[Run]) -> Run:
             reports = (run.islands.get(island, report), report)
             run.islands[island] = max(reports, key=_knowledge)
     run.hub = max(filter(None, (view.hub for view in views)), key=lambda hub: hub.at, default=None)
-    run.has_old_hub = any(view.has_old_hub for view in views)
     states = filter(None, (view.hub_state for view in views))
     run.hub_state = max(states, key=lambda state: state.at, default=None)
     run.expect()

@@ -12,6 +12,7 @@ from torchtitan_diloco.durations import usual_s
 from torchtitan_diloco.observe.summary.series import Series, Timeline
 from torchtitan_diloco.observe.summary.watch import Watch
 from torchtitan_diloco.observe.tokens import TokenCounts
+from torchtitan_diloco.store.migrations import events as migrations
 
 POINTS = 128
 """Default limit on the length of a curve."""
@@ -24,9 +25,9 @@ LOSS_WINDOW = 1000
 FRESH_S = 60.0
 """Age up to which a stored state is taken for that of a running hub."""
 UNVERSIONED = "0.3.0 or older"
-"""Stands for the version of an island or hub that reports none."""
+"""Stands for the version in an event log or a stored report that has none."""
 ACTIVE = ("starting", "training", "waiting", "healing", "unmerged")
-"""The states of a running island. Only views use "unmerged", because older hubs would take it for an outage."""
+"""The states of a running island. Only views use "unmerged"."""
 STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "done", "retired", "unknown")
 
 CAUSES = {
@@ -81,13 +82,22 @@ class Merge(Struct, array_like=True, gc=False):
 
 
 class Fault(Struct):
-    """An interruption, from the last sign of progress to the next logged step, if there is one."""
+    """An interruption, from the last sign of progress to the next logged step, if there is one.
+
+    Attributes:
+        is_planned: The island has stopped for its walltime or a signal, and not because something had failed.
+    """
 
     t: float
     step: int
     kind: str
     reason: str = ""
     recovery_s: float | None = None
+    is_planned: bool | None = None
+
+    def __post_init__(self) -> None:
+        if self.is_planned is None:
+            self.is_planned = self.kind == "stopped" and migrations.is_planned(self.reason)
 
 
 class Summary(Struct):
@@ -129,7 +139,7 @@ class Summary(Struct):
         budget: The run's token budget and its merged tokens, as the island last saw them.
         configured_budget: The budget in the island's own configuration.
         rollbacks: The run's step after each rollback that the island has followed, by generation.
-        package_version: That of the latest incarnation; "" if unknown, as in a report that an older hub has relayed.
+        package_version: That of the latest incarnation; "" if unknown.
         merge_tokens: Slot of ``merges`` -> the tokens of all its deltas and of the island's own. 0 stands for unknown.
         jobs_left: The jobs of its Slurm chain after the latest one; None if unknown.
         unmerged_s: Its training time without a merge, from its `unmerged` event until its work is merged again.
@@ -144,6 +154,7 @@ class Summary(Struct):
         log_origin: The ``origin`` of the island's current log, if the summary also covers logs that the island has lost.
         unconfirmed_tokens: The tokens that were pending in those logs. They count as lost, but a hub may have merged them.
         nodes: Those of its latest Slurm job; 0 outside Slurm, and before 0.8.0.
+        absent_publisher: The island that runs ``milestones.command``, while one of ``alerts`` says that it is absent.
         node_s, trained_node_s: The node-seconds of its Slurm jobs, and those of them in which it trained.
     """
 
@@ -186,6 +197,7 @@ class Summary(Struct):
     alerts: dict[str, str] = {}
     milestone_step: int | None = None
     hub_alerts: dict[str, str] = {}
+    absent_publisher: int | None = None
     optimizer: dict[str, str] = {}
     transport: str = ""
     sync_every: float = 0
@@ -343,14 +355,12 @@ class Run(Struct):
     """All islands of a run, and its hub if that is visible. An expected island without events has an empty report.
 
     Attributes:
-        has_old_hub: The run was read from a hub of 0.1.0 or 0.2.0, which has no report of its own.
         lighthouse_alert: The failure of a thread in the Lighthouse, if that shares the run's folder.
     """
 
     name: str
     islands: dict[int, IslandReport] = {}
     hub: HubReport | None = None
-    has_old_hub: bool = False
     hub_state: HubState | None = None
     lighthouse_alert: str = ""
 
@@ -381,9 +391,7 @@ class Run(Struct):
 
     @property
     def hub_version(self) -> str | None:
-        if self.hub is not None:
-            return self.hub.package_version
-        return UNVERSIONED if self.has_old_hub else None
+        return None if self.hub is None else self.hub.package_version
 
     @property
     def method(self) -> str:

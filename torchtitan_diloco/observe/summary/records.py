@@ -8,6 +8,7 @@ from typing import Annotated, Any, get_args
 import msgspec
 
 from torchtitan_diloco.observe.tokens import TokenCounts
+from torchtitan_diloco.store.migrations import events as migrations
 
 
 class Record(msgspec.Struct, tag_field="event", tag=str.lower, kw_only=True, gc=False):
@@ -131,6 +132,11 @@ class Alert(Record):
     kind: str
     message: str = ""
     source: str = ""
+    absent_publisher: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.absent_publisher is None:
+            self.absent_publisher = migrations.absent_publisher([self.message])
 
 
 class Guard(Record):
@@ -153,6 +159,11 @@ class Waiting(Record):
     target: str | list[int] = msgspec.field(default="", name="for")
     why: str = ""
     brief: str = ""
+    is_download: bool | None = None
+
+    def __post_init__(self) -> None:
+        if self.is_download is None:
+            self.is_download = migrations.is_download(self.why)
 
 
 class Heal(Record):
@@ -170,6 +181,7 @@ class Milestone(Record):
 
 class Drain(Record):
     reason: str = ""
+    is_planned: bool | None = None
 
 
 class Leave(Record):

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.observe.summary.earlier_logs import earlier_logs, joined
 from torchtitan_diloco.observe.summary.model import HubReport, HubState, IslandReport, Summary
+from torchtitan_diloco.store.migrations import events as migrations
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +58,9 @@ def load_reports(hub_folder: Path) -> dict[int, Received]:
             found[island] = msgspec.json.decode(path.read_bytes(), type=Received)
         except (OSError, ValueError) as error:
             logger.warning("ignoring %s: %s", path, error)
+    for summary in (received.report.summary for received in found.values()):
+        if summary.absent_publisher is None:
+            summary.absent_publisher = migrations.absent_publisher(summary.alerts.values())
     return found
 
 

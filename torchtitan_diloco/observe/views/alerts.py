@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
-from torchtitan_diloco.observe.events import NOT_JOINED, PUBLISHER_ABSENT
+from torchtitan_diloco.observe.events import MILESTONE_COMMAND, NOT_JOINED
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
-from torchtitan_diloco.observe.summary.watch import Watch, describe_unmerged, judge
+from torchtitan_diloco.observe.summary.watch import describe_unmerged, judge
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.loss_checks import diverged_held_out, diverged_training, rising_held_out
 from torchtitan_diloco.observe.views.states import WARMUP_S, current, is_finished, running, state_of
@@ -238,9 +238,6 @@ def _judge_island(run: Run, island: int) -> dict[str, str]:
     found = {}
     if report.summary.unmerged_s is not None:
         found["unmerged"] = describe_unmerged(report.summary.unmerged_s)
-    # A hub of 0.4.0 keeps no account, so its silent islands cannot be told from queued ones.
-    if run.hub and run.hub.running and run.hub_state and report.summary.state not in ("done", "failed"):
-        found |= judge(Watch(0.0, silent_s=report.quiet_s - run.hub_state.age_s))
     return found
 
 
@@ -278,9 +275,9 @@ def _raised_by_islands(run: Run) -> Iterator[Alert]:
     ends = {i: (one.origin or 0) + one.totals.t for i, one in run.summaries().items() if one.state == "done"}
     for island, summary in run.summaries().items():
         merged = (summary.origin or 0) + (summary.merge_t or 0)  # after an earlier end, the run was extended
-        returned = tuple(PUBLISHER_ABSENT.format(i) for i, end in ends.items() if end >= merged)
+        returned = {i for i, end in ends.items() if end >= merged}
         for kind, text in summary.alerts.items():
-            if text.startswith(returned):
+            if kind == MILESTONE_COMMAND and summary.absent_publisher in returned:
                 continue  # the island that runs the command has finished since, and reports for itself
             # The longer a site cannot join, the more it needs attention.
             has_expired = kind != NOT_JOINED and _is_abandoned(run, island)

@@ -77,17 +77,17 @@ class Comparison:
 
     def faults(self) -> Table:
         caption = "Recovery ends at the island's next logged step, or when the hub is back."
-        rows = [row for row in self._interruptions() if not _is_requested(row)]
+        rows = [row for row in self._interruptions() if not row["is_planned"]]
         return Table("Faults", FAULTS, rows, caption if rows else "None.")
 
     def stops(self) -> Table:
         caption = "Slurm's warning before the walltime and `slurm drain` both arrive as SIGUSR1."
-        return Table("Stops", FAULTS, list(filter(_is_requested, self._interruptions())), caption)
+        return Table("Stops", FAULTS, [row for row in self._interruptions() if row["is_planned"]], caption)
 
     def _interruptions(self) -> list[Row]:
         rows: list[Row] = [
             {"run": one.run.name, "island": island, "wall_s": one.starts[island] + fault.t}
-            | {key: getattr(fault, key) for key in ("step", "kind", "recovery_s", "reason")}
+            | {key: getattr(fault, key) for key in ("step", "kind", "recovery_s", "reason", "is_planned")}
             for one in self._runs
             for island, summary in one.summaries.items()
             for fault in summary.faults
@@ -223,15 +223,17 @@ def _loss_by(key: str, divisor: float, points: Sequence[Point]) -> Iterator[tupl
         yield x / divisor, _mean([point.loss for point in group])
 
 
-def _is_requested(row: Row) -> bool:
-    """Return whether an island saved and stopped for its walltime or a signal, and not because something had failed."""
-    return bool(row["kind"] == "stopped" and row["reason"].startswith(("SIG", "the job ends at")))
-
-
 def _hub_crashes(one: Progress) -> list[Row]:
     """Return rows for `FAULTS`."""
     zero = hub_zero(one.run, one.starts)
-    row = {"run": one.run.name, "island": None, "step": None, "kind": "hub crash", "reason": ""}
+    row = {
+        "run": one.run.name,
+        "island": None,
+        "step": None,
+        "kind": "hub crash",
+        "reason": "",
+        "is_planned": False,
+    }
     return [
         row | {"wall_s": max(0.0, crash.at - zero), "recovery_s": crash.seconds}
         for crash in (one.run.hub.crashes if one.run.hub and one.summaries else ())

@@ -59,7 +59,9 @@ class Gateway:
         self.connected = True
         self.mailbox.start_thread("gossip-serve", serve_state, self.mailbox, state.snapshot)
 
-    def run(self, work: Callable[[], T], what: str, phase: Phase = "offer") -> T:
+    def run(
+        self, work: Callable[[], T], what: str, phase: Phase = "offer", *, is_download: bool = False
+    ) -> T:
         """Run ``work`` on the gateway, and return its small result or raise its error on all ranks.
 
         A drain request stops the mailbox, which ends the work early.
@@ -69,7 +71,8 @@ class Gateway:
         futures = [in_background(work)] if setup.group.is_gateway else []
 
         def waiting() -> Waiting:
-            return Waiting("other islands", since, (self.connected and self.membership.obstacle) or what)
+            why = (self.connected and self.membership.obstacle) or what
+            return Waiting("other islands", since, why, is_download=is_download)
 
         def poll() -> tuple[T] | None:
             # The tuple tells a result of None from no result.

@@ -107,7 +107,12 @@ class Gossip(SemiSync):
                 self._finish_run()
             is_behind = gateway.connected and gateway.membership.is_behind(gateway.mixer.missed())
             if self.group.broadcast(is_behind):
-                heal = gateway.run(lambda: gateway.membership.catch_up(), "a peer's state", "membership wait")
+                heal = gateway.run(
+                    lambda: gateway.membership.catch_up(),
+                    "a peer's state",
+                    "membership wait",
+                    is_download=True,
+                )
                 step = self._adopt(heal, step)
                 count_merged(self.token_account, self.setup.island, self.outer.contents, "stale")
             self._start_round()
