@@ -23,7 +23,6 @@ def released(tmp_path_factory):
 def start(tmp_path, corpus):
     """Return a function that starts an island with the package in a folder."""
     config = write_config(tmp_path, corpus)
-    config.write_text(config.read_text().replace("[job]", "[job]\nedition = 1"))
     with LighthouseProcess(tmp_path, heartbeat_s=3.0) as lighthouse, ExitStack() as stack:
 
         def start(package, island, flags):
@@ -39,7 +38,7 @@ def start(tmp_path, corpus):
 def visit(start, host_package, visitor_package, method):
     """Let island 1 visit the training island 0, which must go on. Return the visitor, which has not trained."""
     # By this file alone, each island could start the run.
-    flags = f"--semi_sync.method={method} --semi_sync.num_islands=1 --semi_sync.found=any"
+    flags = f"--semi_sync.method={method} --semi_sync.num_islands=1"
     host = start(host_package, 0, flags)
     host.until(lambda: host.step(0) > 10)
     if method == "gossip":  # a lone island does not look for others
@@ -82,9 +81,10 @@ def test_with_sync_an_island_of_0_9_0_is_told_to_upgrade_and_exits(start, releas
 
 @pytest.mark.parametrize("method", ["diloco", "sync", "gossip"])
 def test_two_waiting_islands_keep_their_chains(method, start, released):
-    flags = f"--semi_sync.method={method} --lighthouse.patience_s=25"
+    flags = f"--semi_sync.method={method} --lighthouse.patience_s=20"
     old = start(released, 0, flags)
-    new = start(REPO, 1, f"{flags} --lighthouse.patience_s=10")
+    old.until(lambda: old.events(0, "start"))
+    new = start(REPO, 1, f"{flags} --lighthouse.patience_s=5")
     for number, island in enumerate((old, new)):
         island.end(200)
         assert_requeued(island, number)

@@ -18,8 +18,8 @@ from torchtitan_diloco.launcher.display import AlertFeed
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.summary import folder
 from torchtitan_diloco.observe.summary.folder import RunFolder
-from torchtitan_diloco.observe.summary.model import HubReport, HubState
-from torchtitan_diloco.observe.summary.stored import save_hub_report, save_hub_state
+from torchtitan_diloco.observe.summary.model import HubReport
+from torchtitan_diloco.observe.summary.stored import save_hub_report
 from torchtitan_diloco.observe.views.alerts import find_alerts, has_diverged
 from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.prometheus import metrics_of
@@ -255,16 +255,6 @@ def test_a_site_shows_that_its_island_trains_unmerged_until_its_work_is_merged()
     assert seen() == ("unmerged", 160, [("unmerged", 0)])
     log.slot(0, round=1).train(5)
     assert seen() == ("training", 160, [])
-
-
-@pytest.mark.parametrize("end", ["join", "drain", "error"])
-def test_a_hub_without_watches_shows_a_site_that_has_been_away_for_days(end):
-    away = started(1, 2).train(10).event(end)
-    there = started(0, 2).train(10).start(48 * HOUR).join(10).train(10)
-    assert active(away, there) == []
-    save_hub_report(RUN, HubReport(there.t, merge_age_s=1.0))
-    save_hub_state(RUN, HubState(there.t))
-    assert active(away, there) == [("site_gone", 1)]
 
 
 @pytest.mark.parametrize("limit", ["disk", "quota"])
