@@ -57,8 +57,10 @@ class Sites:
         self._stack = stack
         self.spool = folder / "spool"
 
-    def hub(self, package, *flags):
-        hub = HubProcess(self._folder, *flags, heartbeat_timeout_s=60.0, spools=[str(self.spool)])
+    def hub(self, package, method="diloco"):
+        flags = f"--semi_sync.method={method}", "--transport.kind=hub"
+        spools = [] if method == "gossip" else [str(self.spool)]
+        hub = HubProcess(self._folder, *flags, heartbeat_timeout_s=60.0, spools=spools)
         self._stack.callback(hub.kill)
         with mock.patch.object(hub_process, "REPO", package):
             hub.start()
@@ -85,15 +87,11 @@ def sites(tmp_path, corpus):
 PATHS = [("diloco", "hub"), ("diloco", "spool"), ("gossip", "hub")]
 
 
-def hub_flags(method):
-    return [f"--semi_sync.method={method}", "--transport.kind=hub"] if method == "gossip" else []
-
-
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("method, kind", PATHS)
 def test_an_island_of_0_9_is_told_to_upgrade_and_keeps_its_chain(method, kind, sites, package_of):
     """Its supervisor requeues a job whose state is "resume", also without a checkpoint."""
-    hub = sites.hub(REPO, *hub_flags(method))
+    hub = sites.hub(REPO, method)
     old = sites.island(
         package_of("0.9.0"), 0, kind, f"--semi_sync.method={method} --lighthouse.patience_s=10"
     )
@@ -109,7 +107,7 @@ def test_an_island_of_0_9_is_told_to_upgrade_and_keeps_its_chain(method, kind, s
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("method, kind", PATHS)
 def test_a_hub_of_0_9_does_not_admit_a_new_island_and_its_run_goes_on(method, kind, sites, package_of):
-    hub = sites.hub(package_of("0.9.0"), *hub_flags(method))
+    hub = sites.hub(package_of("0.9.0"), method)
     flags = f"--semi_sync.method={method} --training.steps=5000 --debug.pace_step_seconds=0.3 "
     flags += "--semi_sync.found=any --lighthouse.patience_s=10"
     old = sites.island(package_of("0.9.0"), 0, "hub", flags)
