@@ -4,7 +4,7 @@ import json
 import math
 import sys
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -151,7 +151,8 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
         if "," not in text
     ]
     plan = estimate(scenario)
-    advice = recommend(scenario, Validator(options.file, overrides, config).accepts)
+    validator = Validator(options.file, overrides, config)
+    advice = recommend(replace(scenario, implied=validator.implied), validator.accepts)
     plan.sources.extend(source_uses(config, {island.id: island.tokens for island in plan.islands}))
     stored = storage(scenario, plan)
     plan.warnings.extend(quota_warnings(scenario, plan, stored, resolved.written_paths))

@@ -35,7 +35,7 @@ from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
 from torchtitan_diloco.net.reachability import ADDRESS_FILE, NO_SPOOL_FOLDER, moved_address, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
-from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
+from torchtitan_diloco.planning.batches import estimated_shares, share_warnings
 from torchtitan_diloco.planning.epochs import epoch_warnings, estimated_island_tokens, source_uses
 from torchtitan_diloco.planning.length import estimated_clock_warnings
 from torchtitan_diloco.planning.model_size import approximate_shape, parameter_count
@@ -255,7 +255,6 @@ def estimates(run: Subject) -> Iterator[str]:
     yield from estimated_clock_warnings(config, file)
     yield from share_warnings(shares)
     yield from epoch_warnings(source_uses(config, estimated_island_tokens(config, file)))
-    yield from adaptive_step_notes(config, shares)
 
 
 def _errors(messages: Iterable[str]) -> Iterator[Finding]:

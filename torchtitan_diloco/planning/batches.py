@@ -7,8 +7,7 @@ from pathlib import Path
 
 from torchtitan_diloco.config.schema.outer import merge_weight
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.merging import allows_adaptive
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.shares import low_weight_warning, weights
 from torchtitan_diloco.planning.link import parse_link
 from torchtitan_diloco.planning.scenario import (
@@ -23,8 +22,6 @@ from torchtitan_diloco.planning.traffic import fragment_count
 
 LEAST_STEPS = 5
 """Steps that accumulation must leave in an island's sync interval. Fewer have not been measured."""
-UNEQUAL_RATIO = 1.25
-"""Islands count as unequal if one has this many times the tokens of another in a merge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,27 +84,6 @@ def share_warnings(found: Sequence[Share]) -> Iterator[str]:
         is_smaller = any(other.batch_tokens > each.batch_tokens for other in found)
         if warning := low_weight_warning(each.island, each.weight, each.tokens, has_smaller_batch=is_smaller):
             yield warning
-
-
-def adaptive_step_notes(config: RunConfig, found: Sequence[Share]) -> Iterator[Finding]:
-    """Suggest the adaptive outer step if the islands are unequal, and the run's other settings suit it."""
-    sync = config.semi_sync
-    tokens = [each.tokens for each in found]
-    if not tokens or max(tokens) < UNEQUAL_RATIO * min(tokens):
-        return
-    if sync.outer.adaptive or sync.merge.method == "rda" or not allows_adaptive(config):
-        return
-    staleness = " and semi_sync.decoupled.max_staleness = 32" if sync.traits.hub_clock else ""
-    yield (
-        Finding(
-            f"the islands are unequal, with {min(tokens):.0%} to {max(tokens):.0%} of the tokens, and a small island adds "
-            f"little under a fixed outer step",
-            f"before the run starts, set semi_sync.outer.adaptive = true{staleness}, and "
-            "remove semi_sync.outer.lr and semi_sync.outer.momentum (see docs/guides/methods.md#unequal-islands)",
-            severity="note",
-            key="semi_sync.outer.adaptive",
-        )
-    )
 
 
 def recommend_batches(scenario: Scenario) -> list[Batch]:

@@ -9,7 +9,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.planning.batches import Batch, adaptive_step_notes, recommend_batches, shares
+from torchtitan_diloco.planning.batches import Batch, recommend_batches
 from torchtitan_diloco.planning.estimate import fits_gpu, fits_memory
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY
 from torchtitan_diloco.planning.length import run_steps
@@ -147,7 +147,6 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
 
 def _recommendation(scenario: Scenario, changes: Settings, notes: list[str]) -> Recommendation:
     chosen = scenario.changed(changes)
-    notes = notes + [f"note: {note}" for note in adaptive_step_notes(chosen.config, shares(chosen))]
     timing = predict(chosen)
     rate = throughput(chosen, timing)
     return Recommendation(
@@ -225,16 +224,15 @@ def _keep_overlap(scenario: Scenario, is_valid: IsValid) -> Settings:
     """Return the setting that keeps the steps which results overwrite, if there are any."""
     if not throughput(scenario, predict(scenario)).overwritten_share:
         return {}
-    changes = _rebase(scenario, scenario.config.semi_sync.method)
+    changes = _rebase(scenario)
     return changes if is_valid(_flags(scenario, changes)) else {}
 
 
-def _rebase(scenario: Scenario, method: str) -> Settings:
-    """Return the changes with which ``method`` keeps the steps between a send and its result."""
+def _rebase(scenario: Scenario) -> Settings:
+    """Return the changes with which the run keeps the steps between a send and its result."""
     sync = scenario.config.semi_sync
-    traits = method_traits(method)
-    if not traits.hub_clock:
-        return {APPLY: "rebase"} if traits.shared_anchor else {}
+    if not sync.traits.hub_clock:
+        return {APPLY: "rebase"} if sync.traits.shared_anchor and sync.apply != "rebase" else {}
     changes = {}
     if sync.decoupled.apply != "rebase":
         changes["semi_sync.decoupled.apply"] = "rebase"
@@ -275,19 +273,20 @@ def _fits(scenario: Scenario) -> bool:
     return all(fits_memory(island, scenario.parameters) for island in scenario.islands)
 
 
-def _safeguards(scenario: Scenario) -> Settings:
-    """Return the settings without which a change to "decoupled" would make the run less safe."""
-    config = scenario.config
+def _safeguards(scenario: Scenario, base: Settings) -> Settings:
+    """Return the settings without which ``base`` would make the run less safe. Only a change to "decoupled" has any."""
+    before, config = scenario.config, scenario.changed(base).config
+    if before.semi_sync.traits.hub_clock or not config.semi_sync.traits.hub_clock:
+        return {}
     changes: Settings = {}
     if config.semi_sync.outer.adaptive:  # a fixed outer step could apply a stale delta in full
         changes["semi_sync.decoupled.max_staleness"] = MAX_STALENESS
     if all(island.config.data.sources for island in scenario.islands):
         changes["data.assignment"] = "elastic"  # a fast island would repeat its shards
-    if not config.transport.traits.uses_hub:
-        changes["transport.kind"] = "hub"
-        if config.lighthouse.heartbeat_timeout_s > config.hub.heartbeat_timeout_s:
-            changes["hub.heartbeat_timeout_s"] = config.lighthouse.heartbeat_timeout_s
-        if config.lighthouse.first_island is not None:
+    if not before.transport.traits.uses_hub:
+        if before.lighthouse.heartbeat_timeout_s > config.hub.heartbeat_timeout_s:
+            changes["hub.heartbeat_timeout_s"] = before.lighthouse.heartbeat_timeout_s
+        if before.lighthouse.first_island is not None:
             changes["semi_sync.found"] = "any"
     return changes
 
@@ -300,13 +299,14 @@ def _enough_hub_cores(scenario: Scenario) -> int | None:
 
 def _requirements(scenario: Scenario, changes: Settings) -> Iterator[str]:
     """Say what the user has to do beyond setting the keys."""
-    if has_hub(scenario.changed(changes).config) and not has_hub(scenario.config):
+    chosen = scenario.changed(changes).config
+    if has_hub(chosen) and not has_hub(scenario.config):
         yield (
             "These settings need a hub. `run` starts one; across sites, set one up on a host that all islands reach "
             "(docs/guides/hub.md), and plan again with its --hub-wan and --merge-threads."
         )
-    if "semi_sync.found" in changes:
-        yield "Remove lighthouse.first_island if the file sets it. With a hub, any site can start the run."
+        if chosen.lighthouse.first_island is not None:
+            yield "Remove lighthouse.first_island. With a hub, any site can start the run."
     if SAVE_INTERVAL in changes:
         yield "The disk is too slow for the current checkpoint.interval. Check --save-rate before you save less often."
     if changes.get(APPLY) == "overwrite":
@@ -407,11 +407,12 @@ def _methods(scenario: Scenario, is_valid: IsValid) -> Iterator[Settings]:
     config = scenario.config
     for method in dict.fromkeys((config.semi_sync.method, "diloco", "decoupled")):
         base: Settings = {METHOD: method}
-        if method_traits(method).hub_clock and not config.semi_sync.traits.hub_clock:
-            base |= _safeguards(scenario)
-        if is_valid(_flags(scenario, rebasing := base | _rebase(scenario, method))):
-            base = rebasing
-        elif not is_valid(_flags(scenario, base)):
+        if method_traits(method).hub_clock and not config.transport.traits.uses_hub:
+            base["transport.kind"] = "hub"
+        rebasing = base | _rebase(scenario.changed(base))
+        safe = (each | _safeguards(scenario, each) for each in (rebasing, base))
+        base = next((each for each in safe if is_valid(_flags(scenario, each))), {})
+        if not base:
             continue
         spread = base | {"island.gateways": "per_node"}
         if any(island.job.nodes > 1 for island in scenario.islands) and is_valid(_flags(scenario, spread)):
@@ -423,8 +424,12 @@ def _methods(scenario: Scenario, is_valid: IsValid) -> Iterator[Settings]:
 
 
 def _flags(scenario: Scenario, changes: Settings) -> list[str]:
+    """Return the words for the changes that neither the file nor a default already gives."""
     configs = [island.config for island in scenario.islands]
+    implied = scenario.implied(changes)
     differing = (
-        key for key, value in changes.items() if any(get(config, key) != value for config in configs)
+        key
+        for key, value in changes.items()
+        if any(implied.get(key, get(config, key)) != value for config in configs)
     )
     return [word for key in differing for word in (f"--{key}", str(changes[key]))]

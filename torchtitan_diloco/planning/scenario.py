@@ -1,7 +1,7 @@
 """The inputs of a prediction: a run's settings, with the hardware, speed and link of each island."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -89,7 +89,7 @@ class Scenario:
     """``hub_rate`` is the hub's own link, which all islands share, in bytes per second.
 
     ``merge_threads`` are those of the hub or, over gloo, of each island's rank 0. ``save_rate`` is that at which an
-    island writes a checkpoint, in bytes per second.
+    island writes a checkpoint, in bytes per second. ``implied`` returns the defaults that change with some settings.
     """
 
     config: RunConfig
@@ -98,6 +98,7 @@ class Scenario:
     hub_rate: float = math.inf
     merge_threads: int = 1
     save_rate: float = SAVE_BYTES_PER_S
+    implied: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda settings: {}
 
     @property
     def compute_times(self) -> list[float]:
@@ -105,9 +106,9 @@ class Scenario:
         return [island.compute_s for island in self.islands]
 
     def changed(self, settings: Mapping[str, Any]) -> "Scenario":
-        """Return a copy in which the run and all islands have these dotted settings."""
+        """Return a copy in which the run and all islands have these dotted settings, and the defaults that follow."""
         config, islands = self.config, self.islands
-        for key, value in settings.items():
+        for key, value in {**self.implied(settings), **settings}.items():
             config = _with(config, key, value)
             islands = tuple(_with(island, f"job.config.{key}", value) for island in islands)
         return replace(self, config=config, islands=islands)

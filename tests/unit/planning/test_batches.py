@@ -8,6 +8,7 @@ import pytest
 from torchtitan_diloco.cli import plan, validate
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs" / "quickstart.toml"
+FIXED_STEP = ("--semi_sync.outer.adaptive", "false")
 WARNING = "warning: island 1 has 20% of the merged tokens but only 6% of the merge weight"
 
 
@@ -27,26 +28,37 @@ def planned(capsys, file, *flags):
 
 
 def test_validate_warns_about_batches_of_4_to_1_unless_the_step_is_adaptive(tmp_path, capsys):
-    validate.main([write(tmp_path)])
+    validate.main([write(tmp_path), *FIXED_STEP])
     output = capsys.readouterr().out
     assert (
         "Island 0: 512 tokens per step on 4 ranks, 80% of all tokens, 94% of the merge weight" in output
         and WARNING in output
     )
-    validate.main([write(tmp_path), "--semi_sync.outer.adaptive"])
+    validate.main([write(tmp_path)])
     output = capsys.readouterr().out
     assert "20% of all tokens, 33% of the merge weight" in output and "hardly counts" not in output
 
 
 def test_following_the_recommendation_gives_the_island_its_share(tmp_path, capsys):
-    plan.main([write(tmp_path), "--wan", "100Gbit,0ms", "--step-s", "1"])
+    plan.main(
+        [
+            write(tmp_path),
+            "--wan",
+            "100Gbit,0ms",
+            "--step-s",
+            "1",
+            *FIXED_STEP,
+            "--semi_sync.keep_pace",
+            "false",
+        ]
+    )
     output = capsys.readouterr().out
     assert (
         WARNING in output
         and "island 1, set training.global_batch_size = 4 and semi_sync.sync_every = 10." in output
     )
     share, batch = planned(
-        capsys, write(tmp_path, "training.global_batch_size = 4\nsemi_sync.sync_every = 10")
+        capsys, write(tmp_path, "training.global_batch_size = 4\nsemi_sync.sync_every = 10"), *FIXED_STEP
     )
     assert share["weight"] == pytest.approx(share["tokens"]) == pytest.approx(0.2)
     assert batch["is_current"] and batch["accumulation"] == 4
@@ -73,26 +85,3 @@ def test_a_batch_for_an_assumed_number_of_ranks_has_a_warning(tmp_path, capsys):
 def test_a_method_without_deltas_has_no_shares(tmp_path, capsys):
     validate.main([write(tmp_path), "--semi_sync.method", "none"])
     assert "merge weight" not in capsys.readouterr().out
-
-
-@pytest.mark.parametrize(
-    "second, flags, is_suggested",
-    [
-        ("", "", True),
-        ("training.global_batch_size = 4\nsemi_sync.sync_every = 10", "", True),
-        ("training.global_batch_size = 4", "", False),
-        ("", "--semi_sync.outer.adaptive true", False),
-        ("", "--semi_sync.method local_sgd", False),
-        ("", "--semi_sync.method gossip", False),
-        ("", "--semi_sync.outer.name adamw", False),
-        ("", "--semi_sync.merge.method rda", False),
-        ("", "--semi_sync.merge.weight equal", False),
-    ],
-)
-def test_validate_suggests_the_adaptive_step_for_unequal_islands_that_can_use_it(
-    second, flags, is_suggested, tmp_path, capsys
-):
-    validate.main([write(tmp_path, second), *flags.split()])
-    note = "note: the islands are unequal, with 20% to 80% of the tokens"
-    output = capsys.readouterr().out
-    assert (note in output, "set semi_sync.outer.adaptive = true" in output) == (is_suggested, is_suggested)

@@ -17,6 +17,7 @@ from torchtitan_diloco.titan.generate_catalog import without_hardware
 RUN = """
 model = {{ name = "qwen3", flavor = "14B" }}
 transport.kind = "{kind}"
+checkpoint.enable = false # saves of this model would be the bottleneck
 [semi_sync]
 num_islands = 3
 sync_every = 200

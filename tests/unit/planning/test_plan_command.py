@@ -74,8 +74,8 @@ def test_a_wrong_goodput_option_is_named(options):
     [
         ("--wan 10Gbit", "compute"),
         ("--wan 20Mbit,25ms", "link bandwidth"),
-        ("--wan 10Gbit,100ms", "transport.streams"),
-        ("--wan 10Gbit --step-s 2", "slowest island"),
+        ("--wan 10Gbit,100ms --transport.streams 1 --semi_sync.codec.wire fp32", "transport.streams"),
+        ("--wan 10Gbit --step-s 2 --semi_sync.keep_pace false", "slowest island"),
         ("--wan 10Gbit --transport.max_rate 20", "transport.max_rate"),
         ("--wan 10Gbit --transport.kind hub --hub-wan 50Mbit", "hub bandwidth"),
         ("--wan 20Mbit --semi_sync.method gossip", "link bandwidth"),
@@ -106,7 +106,7 @@ def test_an_island_that_the_hub_mirrors_is_planned_with_a_spool(plan, tmp_path):
 
 
 def test_totals(plan):
-    found = plan("--wan 1MB/s --step-s 2.5 --slurm.nodes 3")
+    found = plan("--wan 1MB/s --step-s 2.5 --slurm.nodes 3 --semi_sync.codec.wire fp32")
     assert found["bytes_sent"] == 4 * 6_163_712 and found["total_bytes"] == pytest.approx(
         80 * found["bytes_sent"]
     )

@@ -16,9 +16,10 @@ training = { local_batch_size = 4, seq_len = 4096, steps = 20000 }
 [semi_sync]
 num_islands = 2
 sync_every = 20
-outer = { lr = 0.9, momentum = 0.7 }
 """
-STREAMING = 'fragments = 4\noverlap = 9\ncodec.wire = "int4"\n'
+STREAMING = "fragments = 4\noverlap = 9\n"
+OVERWRITING = f'{STREAMING}apply = "overwrite"\n'
+WAITING = "keep_pace = false\n"
 FAST = "--wan 10Gbit,1ms --step-s 1"
 UNEQUAL = f"{FAST} --step-s 3"
 HUB = '[transport]\nkind = "hub"\n'
@@ -53,28 +54,28 @@ def merged_tables(old, new):
 
 
 def test_overwritten_steps_are_counted_and_rebasing_keeps_them(planned, printed):
-    lossy = planned(FAST, STREAMING)
-    kept = planned(FAST, f'{STREAMING}apply = "rebase"')
+    lossy = planned(FAST, OVERWRITING)
+    kept = planned(FAST, STREAMING)
     assert (lossy["overwritten_share"], kept["overwritten_share"]) == (pytest.approx(9 / 20), 0)
     assert lossy["islands"][0]["overwritten_steps"] == pytest.approx(9)
     assert lossy["utilization"] == kept["utilization"] == pytest.approx(kept["merged_share"])
     assert kept["merged_tokens_per_s"] == pytest.approx(2 * 8 * 4 * 4096 * kept["utilization"])
     assert lossy["merged_tokens_per_s"] == pytest.approx(0.55 * kept["merged_tokens_per_s"])
     assert lossy["recommendation"]["settings"]["semi_sync.apply"] == "rebase"
-    output = printed(FAST, STREAMING)
+    output = printed(FAST, OVERWRITING)
     assert "loses 9 steps per sync interval" in output and "45% of the sync interval" in output
     assert "loses no steps" in output.partition("Recommended:")[2]
 
 
 def test_rebasing_needs_memory_for_the_fragments_in_flight(planned):
-    (lossy, _), (kept, _) = (planned(FAST, STREAMING + more)["islands"] for more in ("", 'apply = "rebase"'))
+    (lossy, _), (kept, _) = (planned(FAST, more)["islands"] for more in (OVERWRITING, STREAMING))
     assert kept["host_memory"].keys() - lossy["host_memory"].keys() == {"sent fragments"}
     assert kept["host_memory"]["sent fragments"] == pytest.approx(2 / 4 * 4 * planned(FAST)["parameters"])
     assert kept["gpu_memory"].keys() - lossy["gpu_memory"].keys() == {"fragments being exchanged"}
 
 
 def test_a_run_that_meets_the_target_is_only_told_to_keep_its_overlap(planned):
-    found = planned(f"{FAST} --semi_sync.sync_every 500", STREAMING)
+    found = planned(f"{FAST} --semi_sync.sync_every 500", OVERWRITING)
     assert found["merged_share"] > 0.95
     assert found["recommendation"]["flags"] == ["--semi_sync.apply", "rebase"]
 
@@ -89,35 +90,44 @@ def test_the_delay_is_the_longer_of_the_exchange_and_the_overlap(planned):
     blocking = planned(FAST, "")
     assert blocking["delay_s"] == pytest.approx(sum(blocking["exchange_s"].values()))
     assert blocking["delay_share"] == pytest.approx(blocking["delay_s"] / blocking["interval_s"])
-    assert planned(FAST, STREAMING)["delay_share"] == pytest.approx(9 / 20)
+    streaming = planned(FAST, STREAMING)
+    assert streaming["delay_s"] == pytest.approx(9)
+    assert streaming["delay_share"] == pytest.approx(9 / streaming["interval_s"])
     assert planned(FAST, 'method = "gossip"')["delay_share"] is None
 
 
 def test_of_equally_fast_settings_the_one_with_a_short_delay_wins(planned):
-    found = planned(FAST, f'{STREAMING}apply = "rebase"')
+    found = planned(FAST, STREAMING)
     advice = found["recommendation"]
     assert advice["merged_share"] == pytest.approx(found["merged_share"], abs=0.01)
-    assert advice["delay_share"] == pytest.approx(1 / 20) and advice["settings"]["semi_sync.sync_every"] == 20
+    assert advice["delay_s"] == pytest.approx(1) and advice["settings"]["semi_sync.sync_every"] == 20
 
 
 def test_a_slow_link_gets_int4_and_fragments_before_a_longer_interval(planned):
-    settings = planned("--wan 400Mbit,5ms --step-s 1", "")["recommendation"]["settings"]
+    settings = planned("--wan 400Mbit,5ms --step-s 1", 'codec.wire = "fp32"')["recommendation"]["settings"]
     assert (settings["semi_sync.codec.wire"], settings["semi_sync.sync_every"]) == ("int4", 20)
     assert settings["semi_sync.fragments"] > 1
 
 
-def test_unequal_islands_get_decoupled_with_a_hub_and_the_adaptive_step(planned):
+def test_unequal_islands_that_keep_pace_need_no_hub(planned):
     advice = planned(UNEQUAL, "")["recommendation"]
-    settings = advice["settings"]
-    assert (settings["semi_sync.method"], settings["transport.kind"]) == ("decoupled", "hub")
-    assert "need a hub" in advice["notes"][0] and "outer.adaptive = true" in advice["notes"][-1]
-    assert not any("need a hub" in note for note in planned(UNEQUAL, HUB)["recommendation"]["notes"])
+    assert advice["settings"]["semi_sync.method"] == "diloco" and advice["notes"] == []
+    assert advice["merged_share"] >= 0.95
+
+
+def test_unequal_islands_that_wait_get_decoupled_with_a_hub_and_no_flag_for_a_default(planned):
+    advice = planned(UNEQUAL, f'{WAITING}[[data.sources]]\npath = "corpus"')["recommendation"]
+    assert advice["flags"][:4] == ["--semi_sync.method", "decoupled", "--transport.kind", "hub"]
+    assert set(advice["flags"][4::2]) <= {"--semi_sync.fragments"}
+    (note,) = advice["notes"]
+    assert "need a hub" in note
+    assert planned(UNEQUAL, WAITING + HUB)["recommendation"]["notes"] == []
 
 
 def test_decoupled_is_not_advised_if_a_site_could_not_reach_the_hub(planned):
     sites = "".join(f'[[islands]]\nid = {i}\nsite = "marenostrum"\n' for i in range(2))
-    assert planned(UNEQUAL, sites)["recommendation"]["settings"]["semi_sync.method"] == "diloco"
-    with_spool = planned(UNEQUAL, f'[transport]\ndir = "spool"\n{sites}')
+    assert planned(UNEQUAL, WAITING + sites)["recommendation"]["settings"]["semi_sync.method"] == "diloco"
+    with_spool = planned(UNEQUAL, f'{WAITING}[transport]\ndir = "spool"\n{sites}')
     assert with_spool["recommendation"]["settings"]["semi_sync.method"] == "decoupled"
 
 
@@ -131,7 +141,10 @@ def test_decoupled_is_not_advised_if_a_site_could_not_reach_the_hub(planned):
         ("--wan 2Gbit,50ms", 'method = "gossip"'),
         ("--wan 2Gbit,50ms", f'method = "decoupled"\ndecoupled.max_staleness = 32\n{HUB}'),
         (UNEQUAL, ""),
-        (UNEQUAL, f'{STREAMING}apply = "rebase"'),
+        (UNEQUAL, STREAMING),
+        (UNEQUAL, WAITING),
+        (UNEQUAL, OVERWRITING),
+        (UNEQUAL, f'{WAITING}{STREAMING}apply = "rebase"'),
         ("--wan 100Mbit,1ms", 'fragment_by = "layer"'),  # 16 layers
     ],
 )
@@ -157,7 +170,7 @@ def test_a_recommendation_that_raises_h_says_what_that_may_cost(planned, options
     assert any("A larger H may raise the loss" in note for note in advice["notes"]) == is_raised
 
 
-TINY = "--model.flavor debugmodel --training.seq_len 128 --checkpoint.enable true --training.steps 800"
+TINY = "--model.flavor debugmodel --training.seq_len 128 --training.steps 800"
 
 
 @pytest.mark.parametrize("more", ["", f'method = "decoupled"\n{HUB}'], ids=["diloco", "decoupled"])
@@ -174,11 +187,11 @@ def test_nothing_is_recommended_from_an_unlikely_estimate_of_the_step(planned):
     assert advice["flags"] == [] and "--step-s" in advice["notes"][0]
 
 
-SAVING = f"{FAST} --checkpoint.enable true --checkpoint.interval 200"
+SAVING = f"{FAST} --checkpoint.interval 200"
 
 
 def test_blocking_saves_become_asynchronous_and_stay_as_frequent(planned):
-    advice = planned(SAVING, "")["recommendation"]
+    advice = planned(f"{SAVING} --checkpoint.async_mode disabled", "")["recommendation"]
     assert advice["settings"]["checkpoint.async_mode"] == "async" and advice["utilization"] > 0.95
     assert "checkpoint.interval" not in advice["settings"]
 
@@ -190,11 +203,14 @@ def test_even_a_slow_disk_is_told_to_save_every_hour(planned):
 
 
 def test_decoupled_comes_with_elastic_data_and_keeps_the_runs_tolerance(planned):
-    more = '[[data.sources]]\npath = "corpus"\n[lighthouse]\nfirst_island = 0\nheartbeat_timeout_s = 45'
+    data = '[data]\nassignment = "shards"\nsources = [{ path = "corpus" }]\n'
+    more = f"{WAITING}{data}[lighthouse]\nfirst_island = 0\nheartbeat_timeout_s = 90"
     expected = {
         "semi_sync.method": "decoupled",
         "data.assignment": "elastic",
         "semi_sync.found": "any",
-        "hub.heartbeat_timeout_s": 45,
+        "hub.heartbeat_timeout_s": 90,
     }
-    assert planned(UNEQUAL, more)["recommendation"]["settings"].items() >= expected.items()
+    advice = planned(UNEQUAL, more)["recommendation"]
+    assert advice["settings"].items() >= expected.items()
+    assert any("Remove lighthouse.first_island" in note for note in advice["notes"])

@@ -43,7 +43,7 @@ class Planner:
             replace(each, link=Link(SYNC_SHARE * each.link.rate, each.link.delay_s))
             for each in scenario.islands
         )
-        cautious = replace(scenario, islands=tuple(slower))
+        cautious = replace(scenario, islands=tuple(slower), implied=validator.implied)
         return recommend(cautious, lambda flags: "--transport.kind" not in flags and validator.accepts(flags))
 
     def warnings(self, draft: Draft) -> list[str]:
