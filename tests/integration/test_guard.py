@@ -1,22 +1,18 @@
-"""The guard on deltas with real trainers, sockets and a released peer."""
+"""The guard on deltas with real trainers and sockets."""
 
 import csv
 import math
 from contextlib import ExitStack
 from statistics import fmean
-from unittest import mock
 
 import psutil
 import pytest
 
-from harness import real_run
 from harness.events import events
 from harness.hub_islands import RUN
-from harness.real_run import REPO, HandStarted, local_run, write_config
-from tests.helpers import event_schema, hub_process
+from harness.real_run import HandStarted, local_run, write_config
+from tests.helpers import event_schema
 from tests.helpers.hub_process import HubProcess
-from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
-from tests.integration.hub.test_released_peers import package_of, released  # noqa: F401 - fixtures
 from tests.integration.test_gateways import FEEDBACK, STREAMING, runs  # noqa: F401 - a fixture
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 
@@ -104,32 +100,9 @@ def test_an_island_with_two_gateways_is_rejected_and_reset(runs):  # noqa: F811
         assert len({each[-1]["digest"] for each in rounds}) == 1
 
 
-@pytest.mark.real_processes
-@pytest.mark.titan03
-@pytest.mark.timeout(400)
-def test_over_gloo_a_released_peer_turns_a_rejection_into_a_warning(tmp_path, corpus, released):  # noqa: F811
-    """It selects the participants itself, so the islands would otherwise disagree."""
-    config, islands = write_config(tmp_path, corpus), []
-    with ExitStack() as stack:
-        lighthouse = stack.enter_context(LighthouseProcess(tmp_path, **PATIENT))
-        for island, (source, own) in enumerate(
-            [(released, ""), (REPO, ""), (REPO, "--optimizer.lr=30 --semi_sync.guard.loss_rise=0")]
-        ):
-            settings = f"--island.id {island} {SMALL} --lighthouse.address={lighthouse.address} --training.steps=5 {own}"
-            with mock.patch.object(real_run, "REPO", source):
-                islands.append(HandStarted(tmp_path, config, *settings.split()))
-            stack.callback(islands[-1].stop)
-        for island in islands:
-            assert island.end(300) == 0, island.output[-4000:]
-    run = islands[0]
-    assert [event["rejected"] for event in run.events(2, "outlier")] == [False]
-    assert [event["participants"] for event in run.events(0, "round")] == [[0, 1, 2]]
-    assert run.digests(0) == run.digests(1) == run.digests(2)
-
-
 @pytest.fixture
-def start(tmp_path, corpus, package_of):  # noqa: F811
-    """Return a function that starts a job of an endless run, whose hub is of 0.3.0."""
+def start(tmp_path, corpus):
+    """Return a function that starts a job of an endless run with a hub."""
     config, hub = write_config(tmp_path, corpus), HubProcess(tmp_path, heartbeat_timeout_s=60.0)
 
     def job(island, own):
@@ -144,8 +117,7 @@ def start(tmp_path, corpus, package_of):  # noqa: F811
 
     with ExitStack() as stack:
         stack.callback(hub.kill)
-        with mock.patch.object(hub_process, "REPO", package_of("0.3.0")):
-            hub.start()
+        hub.start()
         yield job
 
 
@@ -164,7 +136,7 @@ def drain(job):
 @pytest.mark.titan03
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("method, peers", [("decoupled", 0), ("decoupled", 1), ("diloco", 0), ("diloco", 1)])
-def test_a_next_job_at_100_times_the_rate_does_not_reach_a_released_hub(start, method, peers):
+def test_a_next_job_at_100_times_the_rate_does_not_reach_the_model(start, method, peers):
     run = f"--semi_sync.method={method} --semi_sync.num_islands={1 + peers}"
     first, healthy = start(0, run), start(1, run) if peers else None
     train(first, 0, 40)

@@ -145,7 +145,7 @@ def campaign(request, cluster, tmp_path_factory):
 
 
 def shrink(run, corpora):
-    """Make the model, its batch and the waits small. The transport, the edition and the islands' number stay."""
+    """Make the model, its batch and the waits small. The transport and the islands' number stay."""
     shape = {"n_layers": 1, "dim": 32, "n_heads": 2, "ffn_dim": 64}
     run["model"] = {"name": "llama3", "hf_assets_path": "bundled:bpe2048", **shape}
     run["data"]["sources"] = [{"path": str(path)} for path in corpora]

@@ -23,7 +23,7 @@ BUDGET = 80_000
 
 
 def shrink(file):
-    """Make the model, its batch and the times small. The method, the transport and the edition stay."""
+    """Make the model, its batch and the times small. The method and the transport stay."""
     run = tomllib.loads(file.read_text())
     run["model"] = {"name": "llama3", "n_layers": 1, "dim": 32, "n_heads": 2, "ffn_dim": 64}
     run["training"] = {"seq_len": 64, "local_batch_size": 2, "tokens": BUDGET, "steps": 500}
@@ -94,7 +94,7 @@ def test_the_run_finishes_although_the_first_jobs_do_not_overlap(wan, clusters, 
                 cluster.until(lambda cluster=cluster: not cluster.jobs(), 2 * HANG_S)
             print(on_host("status"))
             on_host("export")
-            on_host("hub init")  # the hub's state agrees with the edition
+            on_host("hub init")  # the hub's state agrees with the file
         finally:
             hub.terminate()
 

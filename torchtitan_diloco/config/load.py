@@ -309,7 +309,7 @@ class _Loader:
                 is_usable = False
                 if needs_plugins and (given or setting == OUTER):
                     self.problems.add(place(setting, shared), setting, str(error))
-                else:  # a transport of an earlier release may work only on the compute nodes
+                else:  # a plug-in's transport may work only on the compute nodes
                     self.note(f"{setting}: {error}", "check that the compute nodes can load the plug-in")
                 self.written.bad.add(setting)
             if not is_usable:

@@ -21,7 +21,7 @@ from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.read_ahead import ReadAhead
 from torchtitan_diloco.data.reading.run_sources import Placement
 from torchtitan_diloco.data.reading.samples import reopen, require_embeddings
-from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
 from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import require_same_corpora, require_same_order
@@ -188,7 +188,11 @@ class CorpusDataLoader(BaseDataLoader):
     def state_dict(self) -> dict[str, Any]:
         """Return the stream positions (as JSON, since their number varies) and order settings. Equal on all ranks."""
         config = self._config
-        return {"positions": json.dumps(self.positions()), "seed": config.seed, "shards": config.shards}
+        positions = self.positions()
+        # A branch hands the positions of other islands' sources to the outer state, and with leases they stay in the walk.
+        for name in check_streams(positions, self.sources):
+            del positions[name]
+        return {"positions": json.dumps(positions), "seed": config.seed, "shards": config.shards}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Resume at the saved positions. An empty state is ignored.

@@ -97,7 +97,7 @@ def test_the_milestones_of_an_abandoned_history_are_moved_aside(tmp_path):
     assert (set_aside_after(tmp_path, 20, slot=9), steps(tmp_path)) == ([], [10])
 
 
-@pytest.mark.parametrize(("change", "why"), [({"step": 11}, "is damaged"), ({"format": 2}, "has format 2")])
+@pytest.mark.parametrize(("change", "why"), [({"step": 11}, "is damaged"), ({"format": 3}, "has format 3")])
 def test_an_unreadable_milestone_is_reported_and_left_in_place(tmp_path, caplog, change, why):
     writer = MilestoneWriter(tmp_path, 10, 2)
     manifest = offer(writer, 10).path / "milestone.json"

@@ -70,5 +70,5 @@ def test_alerts_test_sends_a_ping_and_mistakes_do_not_show_the_url(service, tmp_
 
 def test_the_hub_of_a_local_run_does_not_ping(tmp_path):
     (tmp_path / server.CONFIG).write_text('[alerts]\nping_file = "url"\n')
-    _, file, *overrides = server.hub(tmp_path).command
+    _, _, file, *overrides = server.hub(tmp_path).command
     assert load_config(file, overrides).config.alerts.ping_file == ""

@@ -17,7 +17,7 @@ from harness.event_logs import EventLog, loss_at
 from tests.helpers.timeouts import until
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import OtherRelease, UserError
 from torchtitan_diloco.exchange.hub_client import reporter
 from torchtitan_diloco.hub import reports
 from torchtitan_diloco.hub.core.timeouts import Timeouts
@@ -257,16 +257,13 @@ def test_roles_and_malformed_reports(tmp_path, caplog, capsys):
         assert dispatch(["status", hub.url]) == 2 and "--token-file" in capsys.readouterr().err
 
 
-def test_a_hub_without_the_monitoring_routes_is_tolerated(tmp_path, monkeypatch, caplog):
+def test_a_hub_without_the_monitoring_routes_is_of_another_release(tmp_path, monkeypatch):
     status = {"islands": [{"island": 0, "phase": "member", "why": "", "step": 7}]}
     monkeypatch.setattr(
         reports.Reports, "serve", lambda self, *_: setattr(self._service, "status", status.copy)
     )
-    with running_hub(tmp_path) as hub:
-        start_reporter(tmp_path, hub.url, EventLog().start()).close()
-        summary = RemoteRun(hub.url, TOKENS["reader"]).read().islands[0].summary
-    assert (summary.state, summary.totals.step) == ("training", 7)
-    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+    with running_hub(tmp_path) as hub, pytest.raises(OtherRelease, match="upgrade the hub"):
+        RemoteRun(hub.url, TOKENS["reader"]).read()
 
 
 def test_a_hub_that_hangs_does_not_hold_up_the_island(tmp_path, monkeypatch):

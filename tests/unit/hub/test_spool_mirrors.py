@@ -45,7 +45,7 @@ def test_a_wrong_table_is_refused(entries, message, tmp_path):
 
 def test_the_hub_of_a_local_run_leaves_the_sites_alone(tmp_path):
     (tmp_path / server.CONFIG).write_text('[[hub.mirrors]]\nremote = "a:/s"\n')
-    _, file, *overrides = server.hub(tmp_path).command
+    _, _, file, *overrides = server.hub(tmp_path).command
     assert load_config(file, []).config.hub.mirrors == [MirrorConfig(remote="a:/s")]
     assert load_config(file, overrides).config.hub.mirrors == []
 

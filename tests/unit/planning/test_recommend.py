@@ -90,17 +90,15 @@ def test_the_delay_is_the_longer_of_the_exchange_and_the_overlap(planned):
     blocking = planned(FAST, "")
     assert blocking["delay_s"] == pytest.approx(sum(blocking["exchange_s"].values()))
     assert blocking["delay_share"] == pytest.approx(blocking["delay_s"] / blocking["interval_s"])
-    streaming = planned(FAST, STREAMING)
-    assert streaming["delay_s"] == pytest.approx(9)
-    assert streaming["delay_share"] == pytest.approx(9 / streaming["interval_s"])
+    assert planned(f"{FAST} --checkpoint.enable false", STREAMING)["delay_share"] == pytest.approx(9 / 20)
     assert planned(FAST, 'method = "gossip"')["delay_share"] is None
 
 
 def test_of_equally_fast_settings_the_one_with_a_short_delay_wins(planned):
-    found = planned(FAST, STREAMING)
+    found = planned(f"{FAST} --checkpoint.enable false", STREAMING)
     advice = found["recommendation"]
     assert advice["merged_share"] == pytest.approx(found["merged_share"], abs=0.01)
-    assert advice["delay_s"] == pytest.approx(1) and advice["settings"]["semi_sync.sync_every"] == 20
+    assert advice["delay_share"] == pytest.approx(1 / 20) and advice["settings"]["semi_sync.sync_every"] == 20
 
 
 def test_a_slow_link_gets_int4_and_fragments_before_a_longer_interval(planned):

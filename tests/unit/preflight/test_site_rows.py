@@ -129,7 +129,7 @@ def test_all_is_well_where_everything_is_there(rows: Callable[..., dict[str, Row
         (("--training.seq_len", "64"), "corpus", "fail", "was prepared for 32"),
         (("--job.dump_folder", "/proc/1/outputs"), "run folder", "fail", "cannot be written"),
         (("--checkpoint.enable", "false"), "room", "warn", "at its walltime"),
-        (("--model.flavor", "405B"), "room", "fail", "11 checkpoints of about 8.12 TB"),
+        (("--model.flavor", "405B"), "room", "fail", "3 checkpoints of about 8.12 TB"),
         (("--model.dim", "16384", "--model.n_layers", "100"), "room", "fail", "about 2.22 TB"),
         (("--slurm.python", "/nowhere/python"), "Python", "fail", "cannot be started"),
         (("--slurm.image", "/nowhere.sif"), "image", "fail", "there is no such image"),

@@ -18,6 +18,7 @@ from torchtitan_diloco.checkpoint.commit_marker import hashed, read_marker, writ
 from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.leases import run_positions
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
@@ -64,7 +65,7 @@ def trunk(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def merged(trunk: Path) -> dict[str, int]:
     """The samples by corpus in the trunk's global model at step 4."""
     sources = read_ledger(trunk / "island-0" / LEDGER)[0][0]["sources"]
-    positions = json.loads((trunk / CHECKPOINT / "outer.json").read_text())["outer"]["positions"]
+    positions = run_positions(json.loads((trunk / CHECKPOINT / "outer.json").read_text())["outer"])
     counts = {
         Path(s["path"]).name: sum(at for n, at in positions.items() if name in n)
         for name, s in sources.items()
@@ -154,9 +155,9 @@ def test_a_branch_inherits_the_tokens_that_a_budget_has_spent(semi_sync, tmp_pat
 def test_branches_to_and_from_elastic_data_repeat_no_sample(trunk, tmp_path):
     seen, start = merged_samples(trunk), trunk / "island-0/checkpoint/step-7"
     for steps, assignment in (
-        (9, ["--data.assignment=elastic"]),
-        (11, ["--data.assignment=elastic"]),
-        (13, []),
+        (9, []),
+        (11, ["--data.assignment=shards"]),
+        (13, ["--data.assignment=elastic"]),
     ):
         run = add_source(write_run(tmp_path / str(steps)))
         train(run, *options(start), f"--training.steps={steps}", *assignment)

@@ -40,9 +40,9 @@ def test_a_custom_shape_can_be_deeper_than_its_flavor(name: str) -> None:
     assert shape_of(model) == replace(flavor_shape(name, "debugmodel"), n_layers=11, **SHAPE)
 
 
-def test_islands_compare_shape_keys_only_when_set() -> None:
+def test_islands_compare_the_shape_keys() -> None:
     plain, custom = agreement(RunConfig()), agreement(RunConfig(model=ModelConfig(**SHAPE)))
-    assert custom.keys() - plain.keys() == {f"model.{key}" for key in SHAPE}
+    assert {key for key in custom if custom[key] != plain[key]} == {f"model.{key}" for key in SHAPE}
 
 
 def test_a_saved_configuration_does_not_need_its_config_json(file: Path) -> None:

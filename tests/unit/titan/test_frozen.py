@@ -83,7 +83,7 @@ def test_an_island_with_other_frozen_weights_cannot_join(run: Path) -> None:
     with hub("run") as url:
         join("other", "--debug.seed=1", "--semi_sync.method=none")
         join("first")
-        with pytest.raises(UserError, match=r"the frozen parameters .*island\.exchange_frozen"):
+        with pytest.raises(UserError, match=r"model\.frozen_checksum.*island\.exchange_frozen"):
             join("second", f"--checkpoint.initial_load_path={run.parent}/other/island-0/checkpoint/step-7")
 
 

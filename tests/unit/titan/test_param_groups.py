@@ -131,7 +131,7 @@ def test_groups_that_do_not_fit_are_refused_before_and_at_the_start(groups, mess
 def test_islands_compare_their_groups_and_a_saved_configuration_keeps_them(tmp_path):
     file = held_out_run.write_run(tmp_path / "run") / "config.toml"
     plain, grouped = (load_config(file, flags).config for flags in ([], [flag(NO_DECAY)]))
-    assert "optimizer.param_groups" not in lockstep_agreement(plain)  # as islands of earlier releases send it
+    assert not lockstep_agreement(plain)["optimizer.param_groups"]
     assert "tok_embeddings|norm" in json.dumps(lockstep_agreement(grouped))
     assert inner_settings(plain) != inner_settings(grouped)
     file.write_text(to_toml(grouped))

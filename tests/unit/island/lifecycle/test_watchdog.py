@@ -96,7 +96,7 @@ def test_an_island_that_is_leaving_is_left_alone(loop: Loop) -> None:
 STUCK = """
 import threading, sys
 from pathlib import Path
-from torchtitan_diloco.island import watchdog
+from torchtitan_diloco.island.lifecycle import watchdog
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.stacks import StackWriter
