@@ -130,7 +130,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         inject_faults=config.debug.inject_faults,
         agreement=shared,
         inner_settings=inner_settings(config),
-        written=resolved.written,
+        written=tuple(sorted(resolved.written)),
         recorded_settings=recorded_settings(config)
         | {CORPORA: corpora, LONGEST_SEQUENCE: longest_sequence(config), RECORDED: resolved.defaults.values},
         # Only an `IslandProcess` can read the file again, so no other caller's island asks for the run's defaults.

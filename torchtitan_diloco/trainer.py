@@ -267,6 +267,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
                 self.checkpointer, self.method, self.step, self.config.training.steps, self.group.is_gateway
             )
             self._follow_budget()
+            self.checkpointer.keep_earlier_final_milestone()
         # Frozen parameters are never exchanged, so the join checks that all islands have loaded the same ones.
         if self._exchanged.omitted:
             self.config.agreement[FROZEN] = frozen.checksum(self._exchanged)
@@ -367,10 +368,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if hasattr(self, "group"):
             self.group.part()
         if hasattr(self, "method"):
+            # First, because the job may be killed while it offers the final model to late islands.
+            if self.finished and isinstance(self.checkpointer, IslandCheckpointManager):
+                self.checkpointer.keep_final_milestone(self.step)
             self.method.leave("done" if self.finished else "drain" if self.drained else "failure")
             if self.finished:
-                if isinstance(self.checkpointer, IslandCheckpointManager):
-                    self.checkpointer.keep_final_milestone(self.step)
                 copies = self.parallel_dims.tp * self.parallel_dims.pp  # ranks that see the same tokens
                 self.trace.event("end", tokens=self.ntokens_seen * self.group.size // copies)
                 self.trace.state("done")

@@ -14,6 +14,7 @@ from torchtitan_diloco.checkpoint.milestone_command import ALERT
 from torchtitan_diloco.checkpoint.milestones import (
     DESCRIPTION,
     Content,
+    Milestone,
     MilestoneWriter,
     global_tensors,
     link_or_copy,
@@ -25,6 +26,7 @@ from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, TOKENIZER
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.observe.reading import Event, latest_event
 from torchtitan_diloco.outer.origin import first_step
 from torchtitan_diloco.runtime import follow, report_only
 
@@ -57,13 +59,30 @@ class IslandMilestones:
     def offer(self, checkpoint: Path, marker: CommitMarker) -> None:
         """Keep a committed checkpoint's global state if a milestone is due."""
         if marker.step < self._last_step():  # at that step, the final slots may still be missing
-            self._submit(checkpoint, marker, is_final=False)
+            self._submit(self._progress(marker.step), checkpoint, marker, is_final=False)
 
     def keep_final(self, step: int) -> None:
         """Keep the checkpoint of the ``step`` at which the island has finished, at any interval, and wait for that."""
         for checkpoint, marker in complete_checkpoints(self._writer.folder.parent)[:1]:
             if marker.step == step:
-                self._submit(checkpoint, marker, is_final=True)
+                self._submit(self._progress(step), checkpoint, marker, is_final=True)
+        self.wait()
+
+    def keep_earlier_final(self) -> None:
+        """Keep the newest checkpoint if an earlier job has finished the run with it. Call before this job saves.
+
+        That job may have found the disk full, and releases before 1.0 did not protect the final model from a longer run.
+        """
+        newest = complete_checkpoints(self._writer.folder.parent)[:1]
+        if not newest or self._trace.folder is None:
+            return
+        checkpoint, marker = newest[0]
+        latest = latest_event(self._trace.folder / "events.jsonl", _is_save_or_finish)
+        if not (latest and latest["event"] == "end" and latest["step"] == marker.step):
+            return
+        # A longer run may convert the island's own step to another step than the finished run did.
+        copies = [one.step for one in milestones(self._writer.folder) if _is_copy(one, marker)]
+        self._submit(max(copies, default=self._progress(marker.step)), checkpoint, marker, is_final=True)
         self.wait()
 
     def wait(self) -> None:
@@ -71,8 +90,8 @@ class IslandMilestones:
         if self._last is not None:
             wait([self._last])
 
-    def _submit(self, checkpoint: Path, marker: CommitMarker, is_final: bool) -> None:
-        kept = self._thread.submit(self._keep, self._progress(marker.step), checkpoint, marker, is_final)
+    def _submit(self, step: int, checkpoint: Path, marker: CommitMarker, is_final: bool) -> None:
+        kept = self._thread.submit(self._keep, step, checkpoint, marker, is_final)
         self._last = follow("milestone", kept, on_failure=report_only)
 
     def _keep(self, step: int, checkpoint: Path, marker: CommitMarker, is_final: bool) -> None:
@@ -81,7 +100,7 @@ class IslandMilestones:
                 json.loads((checkpoint / DESCRIPTION).read_bytes()) if DESCRIPTION in marker.files else {}
             )
             if is_final:
-                self._discard_earlier_state(step, description.get("outer"))
+                self._discard_earlier_state(step, marker, description.get("outer"))
             fill = partial(_link, checkpoint, marker, description)
             written = self._writer.offer(step, fill, is_final, first_step(description.get("outer")))
         except OSError as error:
@@ -97,10 +116,14 @@ class IslandMilestones:
                 self._failed = False
                 self._trace.alert("milestone", "")
 
-    def _discard_earlier_state(self, step: int, final: Mapping[str, Any] | None) -> None:
+    def _discard_earlier_state(
+        self, step: int, marker: CommitMarker, final: Mapping[str, Any] | None
+    ) -> None:
         """Make way for the final state. A token budget can end at a step that was saved before the final slots."""
-        found = milestones(self._writer.folder)
-        move_aside(one.path for one in found if one.step == step and ancestry(one.outer) != ancestry(final))
+        for one in milestones(self._writer.folder):
+            is_same = ancestry(one.outer) == ancestry(final) if final else _is_copy(one, marker)
+            if one.step == step and not is_same:
+                move_aside([one.path])
 
     def _watch_publisher(self, step: int, outer: Mapping[str, Any] | None) -> None:
         """Raise an alert while the run makes milestones without the island that runs the command."""
@@ -117,6 +140,17 @@ class IslandMilestones:
             )
             self._trace.alert(ALERT, text if is_absent else "", **fields)
         self._lacks_publisher = is_absent
+
+
+def _is_save_or_finish(event: Event) -> bool:
+    """A job that finds the run finished by others ends with 0 tokens, and may hold an earlier model."""
+    return event["event"] == "checkpoint" or (event["event"] == "end" and bool(event.get("tokens")))
+
+
+def _is_copy(milestone: Milestone, marker: CommitMarker) -> bool:
+    """Return whether a milestone has the files of a checkpoint. Each of them has its own description."""
+    linked = milestone.files.keys() - {DESCRIPTION, SEAL}
+    return all(milestone.files[name] == marker.files.get(name) for name in linked)
 
 
 def _link(checkpoint: Path, marker: CommitMarker, description: Mapping[str, Any], folder: Path) -> Content:

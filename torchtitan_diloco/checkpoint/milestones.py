@@ -42,6 +42,8 @@ FOLDER = "milestones"
 DISCARDED = "discarded"
 """Subfolder of ``FOLDER`` for the milestones of abandoned histories. Only those of an overtaking are deleted."""
 MANIFEST = "milestone.json"
+FINAL = "final"
+"""An empty file in the milestone of a state in which the run has finished. The run may have been lengthened since."""
 FORMAT = 2
 READABLE = (1, FORMAT)
 
@@ -101,6 +103,16 @@ Content = tuple[Files, Mapping[str, Any] | None, Mapping[str, Any] | None]
 
 def is_milestone(path: Path) -> bool:
     return (path / MANIFEST).is_file()
+
+
+def holds_final_model(path: Path) -> bool:
+    return (path / FINAL).exists()
+
+
+def mark_final(path: Path) -> None:
+    """Exempt a milestone from all pruning. Raises OSError."""
+    if not holds_final_model(path):
+        write_whole(path / FINAL, [])
 
 
 def read_milestone(path: Path) -> Milestone:
@@ -199,18 +211,21 @@ class MilestoneWriter:
     ) -> Milestone | None:
         """Write a milestone if the interval that ``step`` lies in has none, so that a jump skips none. Raises OSError.
 
-        ``fill`` puts the files durably into the folder that it is given. A run's final state is kept at any interval.
-        The interval in which the run ``began`` gets none, because a branch would keep the weights of its origin.
+        ``fill`` puts the files durably into the folder that it is given. A run's final state is kept at any interval,
+        and for good. The interval in which the run ``began`` gets none, because a branch would keep its origin's weights.
         """
         interval = 1 if is_final else self.interval
         if not interval:
             return None
         set_aside_after(self.folder, step)
+        target = self.folder / f"step-{step}"
+        if is_final and target.exists():
+            mark_final(target)
         if step // interval <= max([began, *map(step_of, _named(self.folder))]) // interval:
             return None
         for leftover in (*self.folder.glob(f"{UNFINISHED}*"), *self.folder.glob(f"{DELETED}*")):
             shutil.rmtree(leftover, ignore_errors=True)
-        target, unfinished = self.folder / f"step-{step}", self.folder / f"{UNFINISHED}step-{step}"
+        unfinished = self.folder / f"{UNFINISHED}step-{step}"
         try:
             unfinished.mkdir(parents=True)
             files, outer, hub = fill(unfinished)
@@ -227,6 +242,8 @@ class MilestoneWriter:
             write_whole(
                 unfinished / MANIFEST, [json.dumps({**content, "checksum": _checksum(content)}).encode()]
             )
+            if is_final:
+                mark_final(unfinished)
             unfinished.rename(target)
             sync(self.folder)
         except OSError:
@@ -240,8 +257,8 @@ class MilestoneWriter:
         return written
 
     def _prune(self, began: int) -> None:
-        """Thin out the milestones. Up to ``keep`` further ones stay while they wait for ``milestones.command``."""
-        found = milestones(self.folder)
+        """Thin out all but the final models. Up to ``keep`` further ones stay while they wait for ``milestones.command``."""
+        found = [one for one in milestones(self.folder) if not holds_final_model(one.path)]
         kept = thin_out(
             [one.step for one in found], self._keep, min(began, found[0].step - 1) if found else 0
         )

@@ -206,8 +206,8 @@ def discard(folder: Path, rollbacks: Sequence[Rollback]) -> list[Path]:
 def discard_lost(folder: Path, before: Callable[[], None] = lambda: None) -> list[Path]:
     """Move aside the checkpoints and milestones of the histories that have lost against the newest checkpoint's.
 
-    Those that an overtaking has cost are deleted, since they would fill the disk; ``semi_sync.forks`` keeps the last state
-    of the latest one. Returns the former paths. Raises OSError.
+    Those that an overtaking has cost are deleted, except a final model, since they would fill the disk; ``semi_sync.forks``
+    keeps the last state of the latest one. Returns the former paths. Raises OSError.
 
     Args:
         before: Called if there is anything to discard.
@@ -223,6 +223,7 @@ def discard_lost(folder: Path, before: Callable[[], None] = lambda: None) -> lis
     before()
     generation = generation_of(newest)
     overtaken = {path for path, fork in lost.items() if fork and fork.is_expected}
+    overtaken = {path for path in overtaken if not milestones.holds_final_model(path)}
     for moved in _discard(folder, lambda one: one.path in overtaken, generation):
         for path in moved:
             shutil.rmtree(path, ignore_errors=True)

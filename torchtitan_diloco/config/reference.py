@@ -101,8 +101,10 @@ shows where a run's default differs from the release's.
 The defaults in the table depend on other settings. The last row that applies counts.
 
 - *Merged* runs are those of `diloco`, `local_sgd` and `decoupled`. A condition must hold for every island in the file.
-- Your own config function decides all of `[checkpoint]`, `[validation]`, `[comm]` and `[activation_checkpoint]`, so turn
-  checkpoints on there or in the file. One of [TorchTitan's](#jobbase) decides only the keys that it changes.
+- Your own config function decides `[checkpoint]`, `[validation]`, `[comm]` and `[activation_checkpoint]`. One of
+  [TorchTitan's](#jobbase) decides only the keys that it changes.
+- No function can turn `checkpoint.enable` off. Its `last_save_model_only = True` counts only with `last_save_in_hf`, or
+  with an `export_dtype` other than float32.
 - `keep_pace` and elastic data depend on timing. For a repeatable `diloco` run, set `semi_sync.keep_pace = false` and
   `data.assignment = "shards"`.
 

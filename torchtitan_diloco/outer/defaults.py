@@ -32,6 +32,10 @@ class RunDefaults(msgspec.Struct, frozen=True):
         """Return these defaults as those of a run that has begun with them."""
         return RunDefaults(self.values, Source.RUN)
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return JSON data. TorchTitan calls this to print or save the trainer's configuration."""
+        return {"values": self.values, "source": self.source.name}
+
     def abridged(self) -> "RunDefaults":
         """Return a short form for frequent messages, on which ``yields_to`` gives the same results."""
         digest = hashlib.sha256(msgspec.json.encode(self.values, order="sorted")).hexdigest()[:16]

@@ -163,14 +163,19 @@ class IslandCheckpointManager(WarmStart):
         publisher: int | None = None,
     ) -> None:
         """Make milestones of the checkpoints; see ``IslandMilestones``. Call after ``connect``."""
-        if self.enable and config.interval and self._ranks.rank == 0 and self.trace is not None:
+        if self.enable and self._ranks.rank == 0 and self.trace is not None:
             writer = MilestoneWriter(Path(self.folder) / FOLDER, config.interval, config.keep)
             self._saving.milestones = IslandMilestones(writer, progress, self.trace, last_step, publisher)
 
     def keep_final_milestone(self, step: int) -> None:
-        """Make a milestone of the run's final checkpoint, which is saved synchronously, if the island keeps any."""
+        """Make a milestone of the run's final checkpoint, which is saved synchronously."""
         if self.enable and not self.load_only and self._saving.milestones is not None:
             self._saving.milestones.keep_final(step)
+
+    def keep_earlier_final_milestone(self) -> None:
+        """See ``IslandMilestones.keep_earlier_final``."""
+        if self.enable and not self.load_only and self._saving.milestones is not None:
+            self._saving.milestones.keep_earlier_final()
 
     # ---- saving ----------------------------------------------------------------------------------------------------
 

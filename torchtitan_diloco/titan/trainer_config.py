@@ -69,7 +69,7 @@ class IslandTrainerConfig(Trainer.Config):
     """Settings that each checkpoint stores, so that `export` needs no TOML file."""
     chat_encoding: Annotated[str, tyro.conf.Suppress] = ""
     """How the training data is encoded, if it is a file of conversations."""
-    written: Annotated[frozenset[str], tyro.conf.Suppress] = frozenset()
-    """Dotted keys that the user wrote, as opposed to defaults."""
+    written: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
+    """Dotted keys that the user wrote, as opposed to defaults. TorchTitan could not write a set as JSON."""
     base_notes: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
     """What the island wraps, replaces or changes in the config of the user's function; empty without such a function."""

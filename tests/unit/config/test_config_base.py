@@ -85,6 +85,10 @@ def test_the_configuration_of_a_base_is_torchtitans_own(base: str, tmp_path: Pat
         if resolved.origins[key] == "default":
             assert catalog.base_values(base)[key] == get(RunConfig(), key)
             put(resolved.config, key, get(RunConfig(), key))
+    assert not resolved.config.checkpoint.last_save_model_only
+    resolved.config.checkpoint.last_save_model_only = catalog.base_values(base)[
+        "checkpoint.last_save_model_only"
+    ]
     with without_hardware():
         theirs = base_config(base)
         ours = trainer_config(Trainer.Config, resolved.config)

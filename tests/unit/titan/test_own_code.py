@@ -165,6 +165,40 @@ def test_one_island_equals_plain_torchtitan_bit_for_bit(use, changes):
     assert (island["logged"], island["weights"]) == (plain["logged"], plain["weights"])
 
 
+def never_mentions_checkpoints(config):
+    config.checkpoint = CheckpointManager.Config()
+
+
+def test_a_function_that_never_mentions_checkpoints_saves_a_model_that_can_train_on(use):
+    use(never_mentions_checkpoints)
+    train_island()
+    train_island("--training.steps=6")
+    assert [event["step"] for event in events(ISLAND, "inner")] == [1, 2, 3, 4, 5, 6]
+    assert cli.dispatch(["export", "outputs/run", "--step=4", "--format=safetensors", "--output=model"]) == 0
+
+
+@pytest.mark.parametrize(
+    "in_function, flags, enable, model_only",
+    [
+        ({}, ["--checkpoint.enable=false"], False, False),
+        ({}, ["--checkpoint.last_save_model_only=true"], True, True),
+        ({}, ["--checkpoint.last_save_in_hf=true"], True, True),
+        ({"export_dtype": "bfloat16"}, [], True, True),
+        ({"export_dtype": "bfloat16"}, ["--checkpoint.last_save_model_only=false"], True, False),
+    ],
+)
+def test_less_than_the_whole_state_is_saved_only_on_request(use, in_function, flags, enable, model_only):
+    use(lambda config: setattr(config, "checkpoint", CheckpointManager.Config(**in_function)))
+    section = load_config("run.toml", flags).config.checkpoint
+    assert (section.enable, section.last_save_model_only) == (enable, model_only)
+
+
+def test_the_trainer_prints_and_saves_its_settings(use):
+    use(*team.EXTENSIONS)
+    train_island("--job.print_config", "--job.save_config_file=settings.json", "--data.loader_ranks=1")
+    assert json.loads((ISLAND / "settings.json").read_text())["training"]["steps"] == 4
+
+
 def test_the_teams_components_do_their_work_and_resume_exactly(use):
     use(*team.EXTENSIONS, with_checkpointer)
     whole = train_island("--job.name=whole")

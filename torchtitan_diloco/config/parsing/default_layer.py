@@ -20,6 +20,7 @@ from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.store.migrations.defaults import edition_1_for, with_edition_of_file
 
 EDITION = "job.edition"
+_MODEL_ONLY = "checkpoint.last_save_model_only"
 
 Values = dict[str, Any]
 
@@ -50,6 +51,7 @@ class DefaultLayer:
                     del layer.values[key]
                     layer.where.pop(key, None)
         self._run = configure(stacks[0])
+        self._save_whole_model()
         self._of_base = self._chosen_by_base()
         self._given = [self._of_base.union(*(layer.values for layer in layers[1:])) for layers in stacks]
 
@@ -72,17 +74,25 @@ class DefaultLayer:
         self._note_unused_edition(of_edition, stored.values)
         return RunDefaults(defaults.kept(values), stored.source)
 
+    def _save_whole_model(self) -> None:
+        """Drop a function's model-only last save, which is TorchTitan's default, unless a format is asked for as well."""
+        sections = [self._configure(layers).checkpoint for layers in self._stacks]
+        has_format = any(each.last_save_in_hf or each.export_dtype != "float32" for each in sections)
+        if self._base.values.get(_MODEL_ONLY) and not has_format:
+            del self._base.values[_MODEL_ONLY]
+            del self._base.where[_MODEL_ONLY]
+
     def _chosen_by_base(self) -> set[str]:
         """Return the keys that the config function decides.
 
         It has a value for each of TorchTitan's keys. Where a row of the table has a better one, only a changed value counts
-        as a choice, except that a user's function may have chosen TorchTitan's default on purpose.
+        as a choice, except that a user's function may have chosen TorchTitan's default on purpose. Even that function
+        cannot turn checkpoints off, since one that never mentions them would lose its model.
         """
         chosen = set(self._base.values)
-        if is_user_base(self._run.job.base):
-            return chosen
+        improved = {"checkpoint.enable"} if is_user_base(self._run.job.base) else defaults.KEYS
         schema = RunConfig()
-        return chosen - {key for key in chosen & defaults.KEYS if self._base.values[key] == get(schema, key)}
+        return chosen - {key for key in chosen & improved if self._base.values[key] == get(schema, key)}
 
     def _configs(self) -> list[RunConfig]:
         """Return each island's settings. Values outside their ranges count as absent."""

@@ -354,8 +354,8 @@ class CheckpointConfig:
     initial_load_in_hf_quantized: bool = False
     """Dequantize the initial Hugging Face weights. This works for deepseek_v3 and gpt_oss, but not for llama3 or qwen3."""
     last_save_model_only: bool = False
-    """Save only the model at the last step. A run cannot be continued from such a save. TorchTitan 0.2.2's default is
-    true."""
+    """Save only the model at the last step. A run cannot be continued from such a save. TorchTitan's default is true,
+    which job.base passes on only with `last_save_in_hf` or another `export_dtype`."""
     last_save_in_hf: bool = False
     """Write a model-only last save in Hugging Face safetensors."""
     export_dtype: Literal["float16", "bfloat16", "float32"] = "float32"

@@ -439,13 +439,14 @@ RULES: tuple[Rule, ...] = (
         "their checkpoints; if this file is for a hub, set hub.dir instead",
     ),
     _rule(
-        "milestones.command milestones.interval transport.kind semi_sync.method",
-        lambda command, interval, kind, method: (
+        "milestones.command milestones.interval checkpoint.enable transport.kind semi_sync.method",
+        lambda command, interval, enable, kind, method: (
             not command
             or interval
+            or enable
             or (transport_traits(kind).uses_hub and method_traits(method).shared_anchor)
         ),
-        "would never run, because this run keeps no milestones; set milestones.interval",
+        "would never run, because this run keeps no milestones; set checkpoint.enable = true",
     ),
     _rule(
         "lighthouse.heartbeat_interval_s lighthouse.heartbeat_timeout_s",

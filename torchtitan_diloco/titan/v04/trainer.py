@@ -9,7 +9,6 @@ from torchtitan import trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.titan.tensors import modules_of_type
 from torchtitan_diloco.titan.v04 import differences, hash_routing
 from torchtitan_diloco.titan.v04.batches import as_microbatch
@@ -83,8 +82,7 @@ class Trainer(trainer.Trainer):
         differences.require_supported(config, "the trainer's config")
         if not issubclass(Engine, theirs := super().engine_cls):  # the engine of the user's trainer
             self.engine_cls = type(theirs.__name__, (Engine, theirs), {})
-        with without_message("of type frozenset", "torchtitan.config.configurable"):  # an island's `written`
-            super().__init__(config)
+        super().__init__(config)
         self.metrics_processor.num_flops_per_token = differences.flops_per_token(self.engine)
         self.engine.forward_backward_step = lambda **batch: self.forward_backward_step(**batch)
         dropouts = modules_of_type(self.model_parts, torch.nn.Dropout)

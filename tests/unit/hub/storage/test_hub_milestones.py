@@ -9,6 +9,7 @@ import torch
 
 from tests.helpers.hub_requests import Clock, a_run, commit
 from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco.checkpoint.milestones import FINAL
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
@@ -48,6 +49,35 @@ def test_a_milestone_is_saved_between_saves_and_outlives_the_state(tmp_path, sav
     for read in (kept.load, lambda: store.read_milestone(kept)):
         with pytest.raises(UserError, match=r"momentum\.1\.safetensors is damaged.*choose another"):
             read()
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_the_final_milestone_outlives_a_longer_run(tmp_path, is_old):
+    def restart():
+        policy = DiskPolicy(milestone_interval=4, milestones_kept=2)
+        store = FileStore(tmp_path, disk=policy)
+        hub = Hub(Timeouts(), store, Clock(), disk=policy)
+        store.wait_for_save()
+        return store, hub
+
+    def train(hub, steps):
+        talkers = a_run(hub, amend=True, **{"training.steps": steps})
+        while not hub.run.is_done:
+            commit(hub, talkers, hub.run.state.slot)
+            hub.run.store.wait_for_save()
+
+    store, hub = restart()
+    train(hub, 8)
+    store.close()
+    final = store.milestones()[-1]
+    if is_old:  # releases before 1.0 did not mark it
+        (final.path / FINAL).unlink()
+    store, hub = restart()
+    train(hub, 60)
+    store.close()
+    found = store.milestones()
+    assert [one.step for one in found if (one.path / FINAL).exists()] == [8, 60]
+    assert len(found) == 4 and found[0].outer == final.outer
 
 
 def test_a_hub_that_has_only_its_milestones_says_so_and_keeps_those_made_after_a_rollback(tmp_path, caplog):
