@@ -113,10 +113,10 @@ class FlaggedConfig(DiLoCoTrainer.Config):
             process.run(resolved, folder, self._final)
 
     def _trains(self) -> bool:
-        """Return False for TorchTitan's seed checkpoints and its dry runs on a fake process group."""
+        """Return False for TorchTitan's dry runs on a fake process group."""
         if V04:
-            return not self.create_seed_checkpoint and self.comm.backend != "fake"
-        return not self.checkpoint.create_seed_checkpoint and self.comm.mode != "fake_backend"
+            return bool(self.comm.backend != "fake")
+        return bool(self.comm.mode != "fake_backend")
 
     def _changes(self) -> dict[str, Any]:
         """Return the TOML keys that flags or the config function have changed since the file was read."""
@@ -223,6 +223,8 @@ def _in_entry_point() -> bool:
 def _values(config: Any) -> dict[str, Any]:
     """Return the value of each dotted TOML key that the trainer's ``config`` has a field for."""
     values = {key: getattr(config, name) for key, name in _FIELDS.items()}
+    if V04:
+        values["checkpoint.create_seed_checkpoint"] = config.create_seed_checkpoint
     for key in keys():
         section, _, rest = key.partition(".")
         if not key.startswith(_OTHER_TYPES):

@@ -90,7 +90,7 @@ def test_the_run_folder_has_the_specified_layout(run: LocalRun) -> None:
         assert {path.name for path in folder.iterdir()} >= {
             *("events.jsonl", "state.json", "logs", "tb", "checkpoint")
         }
-        steps = sorted(path.name for path in (folder / "checkpoint").iterdir())
+        steps = sorted(path.name for path in (folder / "checkpoint").glob("*step-*"))
         assert steps == [f"step-{INTERVAL}", f"step-{STEPS}"]
         for step in steps:
             names = {path.name for path in (folder / "checkpoint" / step).iterdir()}

@@ -219,8 +219,10 @@ class MilestoneWriter:
             return None
         set_aside_after(self.folder, step)
         target = self.folder / f"step-{step}"
-        if is_final and target.exists():
+        if is_final and is_milestone(target):
             mark_final(target)
+        elif is_final and target.exists():  # a purge deletes files, and leaves their folders
+            shutil.rmtree(target)
         if step // interval <= max([began, *map(step_of, _named(self.folder))]) // interval:
             return None
         for leftover in (*self.folder.glob(f"{UNFINISHED}*"), *self.folder.glob(f"{DELETED}*")):

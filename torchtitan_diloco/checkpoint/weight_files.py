@@ -58,7 +58,9 @@ def require_checkpoint(folder: Path, in_hf: bool) -> None:
             )
         if any(folder.glob("pytorch_model*.bin")):
             raise UserError(f"{problem}; save the model again with transformers' save_pretrained")
-        raise Unchecked(f"{problem}; download the weights, or copy them there")
+        raise Unchecked(
+            f"{problem}; download the weights, or copy them there, or remove checkpoint.initial_load_in_hf"
+        )
     if in_hf or is_titans:
         return
     problem = f"{SETTING}: {folder} is not a complete TorchTitan checkpoint"

@@ -105,8 +105,8 @@ TABLE = (
         },
     ),
     Defaults(
-        "With checkpoints, except a seed checkpoint",
-        lambda c: c.checkpoint.enable and not c.checkpoint.create_seed_checkpoint,
+        "With checkpoints",
+        lambda c: c.checkpoint.enable,
         {
             "checkpoint.async_mode": "async",
             "checkpoint.keep_latest_k": Derived(

@@ -104,7 +104,7 @@ def test_a_kill_between_commit_and_rename_loses_nothing(saved: Path) -> None:
     (saved / "step-8").rename(saved / "deleted-step-8")
     choice = chosen(saved)
     assert choice.seal is not None and choice.seal.step == 12
-    assert sorted(path.name for path in saved.iterdir()) == ["step-12", "step-4"]
+    assert sorted(path.name for path in saved.iterdir()) == ["milestones", "step-12", "step-4"]
 
 
 def test_the_trainer_resumes_from_there(island: Path, tmp_path: Path) -> None:

@@ -62,6 +62,19 @@ def test_a_good_milestone_survives_however_long_ago_the_run_went_bad(keep, count
         assert all(now + 1 - earlier <= factor * (now + 1 - later) for earlier, later in pairwise([0, *kept]))
 
 
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_a_final_milestone_is_neither_thinned_nor_counted(tmp_path, is_purged):
+    writer = MilestoneWriter(tmp_path, 10, 2)
+    written = offer(writer, 10)
+    if is_purged:
+        for file in written.path.iterdir():
+            file.unlink()
+    writer.offer(10, lambda folder: ({}, None, None), is_final=True)
+    for step in range(20, 1000, 10):
+        offer(writer, step)
+    assert len(steps(tmp_path)) == 3 and steps(tmp_path)[0] == 10
+
+
 def test_a_branch_keeps_the_milestones_that_a_new_run_would(tmp_path):
     for began in (0, 1000):
         writer = MilestoneWriter(tmp_path / str(began), 10, 4)

@@ -69,6 +69,7 @@ def test_a_full_disk_costs_the_checkpoints_it_refuses_and_nothing_else(
                 "the disk is full; free some space"
             )
         assert sorted(path.name for path in (island / "checkpoint").iterdir()) == [
+            "milestones",
             "step-16",
             "step-18",
             "step-4",

@@ -17,6 +17,7 @@ from tests.helpers.timeouts import HANG_S
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from torchtitan_diloco.api.repeats import is_trained
+from torchtitan_diloco.checkpoint.milestones import holds_final_model
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.exchange.transport import register_transport
@@ -144,6 +145,8 @@ def test_a_script_finds_that_its_run_is_trained() -> None:
 def test_a_stored_run_resumes_with_the_same_losses_and_parameters(values: Any) -> None:
     result = scenario.resume()
     assert list(result["losses"]) == [9, 10, 11, 12]
+    for keeper in ("syncer", "island-0/checkpoint"):
+        assert holds_final_model(scenario.RUN / keeper / "milestones/step-8")
     assert_contains(plain(result), values["resume"], TRAINING_TOLERANCE)
     assert_contains(plain(result["losses"]), values["resume"]["losses"], 1e-4)
 

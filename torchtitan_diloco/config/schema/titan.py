@@ -196,7 +196,7 @@ class TrainingConfig:
     gc_freq: Annotated[int, AT_LEAST_1] = 50
     """Inner steps between two Python garbage collections."""
     gc_debug: bool = False
-    """Collect at every step and report reference cycles."""
+    """Collect at every step and report reference cycles; needs CUDA."""
     dataloader: LoaderConfig = field(default_factory=LoaderConfig)
     """Settings of TorchTitan's own loader."""
 
@@ -374,7 +374,7 @@ class CheckpointConfig:
     enable_first_step_checkpoint: bool = False
     """Save after the first step as well."""
     create_seed_checkpoint: bool = False
-    """Only initialise the model and save it as step 0."""
+    """Must be false. All islands start from the same weights without a seed checkpoint."""
     load_only: bool = False
     """Load but never save."""
 

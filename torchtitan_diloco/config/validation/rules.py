@@ -359,6 +359,12 @@ RULES: tuple[Rule, ...] = (
         "({0}) needs training.dataloader.num_workers above 0",
     ),
     _rule(
+        "checkpoint.create_seed_checkpoint",
+        lambda wanted: not wanted,
+        "an island cannot make a seed checkpoint, and needs none, since all islands start from the same weights; remove "
+        "it, or make the checkpoint with TorchTitan alone",
+    ),
+    _rule(
         "checkpoint.last_save_in_hf checkpoint.last_save_model_only",
         lambda hf, model_only: not hf or model_only,
         "needs checkpoint.last_save_model_only = true",

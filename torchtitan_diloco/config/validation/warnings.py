@@ -13,6 +13,7 @@ from torchtitan_diloco.config.validation.codec import codec_notes
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS
 from torchtitan_diloco.config.validation.held_out import held_out_warnings
+from torchtitan_diloco.config.validation.idle_switches import idle_switches, may_have_experts
 from torchtitan_diloco.config.validation.lighthouse import membership_notes, quorum_notes
 from torchtitan_diloco.config.validation.merging import merging_notes
 from torchtitan_diloco.config.validation.tuning import interval_notes, tuning_notes
@@ -34,12 +35,6 @@ _OUTER_IS_NOT_USED = {
 }
 
 _USELESS: tuple[tuple[str, tuple[str, ...], Callable[..., bool], str], ...] = (
-    (
-        "debug.emulate_bfloat16",
-        ("optimizer.name",),
-        lambda emulate, optimizer: emulate and optimizer != "Muon",
-        '{0}: has no effect with optimizer.name = "{1}"',
-    ),
     (
         "semi_sync.outer.min_lr_factor",
         ("semi_sync.outer.schedule",),
@@ -64,7 +59,7 @@ _OF_ITS_LOADER = (
 
 def _expert_notes(config: RunConfig) -> list[Finding]:
     model = config.model
-    if not model.expert_bias:
+    if not model.expert_bias and may_have_experts(config):
         return [
             Finding(
                 "model.expert_bias = false: no routing bias balances the load of the experts",
@@ -295,6 +290,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 severity="note",
             )
         )
+    found += idle_switches(c, of_user)
     found += _expert_notes(c)
     found += merging_notes(c)
     if (

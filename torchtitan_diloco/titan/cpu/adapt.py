@@ -29,6 +29,7 @@ _BFLOAT16_ONLY = ("gpt_oss", "muse_spark")
 
 _NEEDS_ACCELERATOR = {
     "memory snapshot": "profiling.enable_memory_snapshot records accelerator memory: set it to false on a CPU",
+    "cycle reports": "training.gc_debug reports reference cycles of CUDA tensors: set it to false on a CPU",
     "context parallelism": (
         "parallelism.context_parallel_degree: context parallelism needs an accelerator: set it to 1 on a CPU"
     ),
@@ -70,14 +71,22 @@ def adapt_config(config: Trainer.Config, user_set: Collection[str] = ()) -> bool
     kernels.substitute_kernels(config)
     make_init_independent_of_sharding(config.model_spec)
     training = config.training
-    training.disable_cuda_graphs = True
-    training.enable_cpu_offload = False
+    validation_loader = getattr(config.validator, "dataloader", None)
+    _force(training, "training.disable_cuda_graphs", True, user_set)
+    _force(training, "training.enable_cpu_offload", False, user_set)
+    _force(config.dataloader, "training.dataloader.pin_memory", False, user_set)
+    _force(validation_loader, "validation.dataloader.pin_memory", False, user_set)
     _choose_precision(training, user_set)
-    loaders: list[Any] = [config.dataloader, getattr(config.validator, "dataloader", None)]
-    for loader in loaders:
-        if getattr(loader, "pin_memory", False):
-            loader.pin_memory = False
     return True
+
+
+def _force(section: object, key: str, value: bool, user_set: Collection[str]) -> None:
+    """Give a switch the only value that a CPU allows, if ``section`` has it. Say so if the user has set the other one."""
+    name = key.rpartition(".")[2]
+    if bool(getattr(section, name, value)) != value:
+        setattr(section, name, value)
+        if key in user_set:
+            logger.warning("%s: has no effect on a CPU", key)
 
 
 def adapt_model(model_parts: Collection[nn.Module]) -> None:

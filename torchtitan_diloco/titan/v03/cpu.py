@@ -30,6 +30,7 @@ def accelerator_features(config: Trainer.Config) -> dict[str, bool]:
     model = config.model_spec.model
     return {
         "memory snapshot": config.profiler.enable_memory_snapshot,
+        "cycle reports": config.training.gc_debug,
         "context parallelism": config.parallelism.context_parallel_degree > 1,
         "symmetric memory": config.parallelism.enable_fsdp_symm_mem,
         "async TP": config.compile.enable_async_tensor_parallel,

@@ -131,6 +131,7 @@ def accelerator_features(config: Any) -> dict[str, bool]:
     groups = config.optim.optimizer.optimizers
     return {
         "memory snapshot": differences.takes_memory_snapshots(config),
+        "cycle reports": config.garbage_collector.debug,
         "context parallelism": config.parallelism.context_parallel_degree > 1
         and bool(configs_in(config.model, MLAAttention)),
         "symmetric memory": config.parallelism.fsdp_symm_mem_scope is not None,
