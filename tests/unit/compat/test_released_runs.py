@@ -2,7 +2,6 @@
 
 import shutil
 import sys
-import time
 import tomllib
 import zipfile
 from collections.abc import Iterator
@@ -13,7 +12,7 @@ import pytest
 import tomli_w
 
 from harness.settings import with_settings
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import until
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from torchtitan_diloco.api.repeats import is_trained
@@ -25,10 +24,14 @@ from torchtitan_diloco.findings.stored_run import run_findings
 from torchtitan_diloco.launcher.folder import RunFolder
 from torchtitan_diloco.launcher.launch import prepare_data
 from torchtitan_diloco.launcher.resume import Plan, decide, require_same_data
+from torchtitan_diloco.net.auth_tokens import digest
+from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
+from torchtitan_diloco.net.spool_files import Inbox, Message, Outbox
 from torchtitan_diloco.outer.codec.registry import register_codec
 from torchtitan_diloco.outer.optim.registry import register_outer_optimizer
 from torchtitan_diloco.outer.registry import Registry, add
 from torchtitan_diloco.semi_sync.base import register_semi_sync
+from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
 
 TRAINING_TOLERANCE = 3e-3
 """Kernels round differently from one processor to another. One inner step moves a parameter by about 2e-2."""
@@ -79,20 +82,33 @@ def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
     assert_contains(plain(scenario.READERS[name]()), values[name])
 
 
+def upgraded_join(message: Message, up: Path) -> None:
+    """Send a stored join request again in today's protocol, as an upgraded island does."""
+    outbox, body, name = Outbox(up, digest(scenario.TOKEN)), dict(message.body), message.name
+    body["spec"] = migrate_terms(body.pop("terms"))
+    parts = {
+        label: {"file": path.name, "bytes": path.stat().st_size} for label, path in message.parts.items()
+    }
+    outbox.send(name.kind, name.member, name.sequence, message.started, body | THIS_RELEASE.to_json(), parts)
+
+
 @pytest.mark.ci
 def test_a_hub_answers_stored_spool_messages_with_the_same_results() -> None:
-    up, down = Path("replay/up/spooled"), Path("replay/down/spooled")
+    stored, up, down = Path("spool/up/spooled"), Path("replay/up/spooled"), Path("replay/down/spooled")
+    messages = Inbox(stored, Path("refused"), proves=scenario.access().proves).scan()
+    assert len(messages) == len(list(stored.glob("*.json"))) and all(each.proven for each in messages)
     up.mkdir(parents=True)
     with scenario.hub("spooled", spools=[Path("replay")], access=scenario.access()):
         for kind in ("join", "admit", "slot-0", "slot-1", "slot-2"):
-            for manifest in sorted(Path("spool/up/spooled").glob(f"{kind}.*.json")):
-                message = manifest.name.rsplit(".", 2)[0]
-                for file in [*manifest.parent.glob(f"{message}.*.bin"), manifest]:
-                    file.rename(up / file.name)
-                deadline = time.monotonic() + HANG_S
-                while kind != "admit" and not any(down.glob(f"{message}.*.json")):
-                    assert time.monotonic() < deadline, f"no answer to {message}"
-                    time.sleep(0.02)
+            for message in (each for each in messages if each.name.kind == kind):
+                for part in message.parts.values():
+                    shutil.copy(part, up)
+                if kind == "join":
+                    upgraded_join(message, up)
+                else:
+                    (stored / str(message.name)).rename(up / str(message.name))
+                answers = str(message.name).rsplit(".", 2)[0] + ".*.json"
+                until(lambda: kind == "admit" or any(down.glob(answers)))  # noqa: B023 - called at once
             if kind.startswith("slot"):
                 (result,) = Path("spool/down/spooled").glob(f"{kind}.*.bin")
                 assert (down / result.name).read_bytes() == result.read_bytes()
