@@ -36,7 +36,9 @@ def run(
     apply: str = "overwrite",
 ) -> Run:
     """One job of each island. stop: the step after which both are asked to stop, 0 = to the end."""
-    cluster = Cluster(corpus, **STREAMING, **{"training.steps": STEPS, "semi_sync.apply": apply})
+    # With elastic data, a stop returns the island's leases, so it goes on with other samples.
+    settings = {"training.steps": STEPS, "semi_sync.apply": apply, "data.assignment": "shards"}
+    cluster = Cluster(corpus, **STREAMING, **settings)
     trainers = {i: cluster.start(i, folder) for i in order}
     for trainer in trainers.values():
         asked_after(cluster, trainer, stop, moment)

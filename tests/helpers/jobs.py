@@ -53,6 +53,7 @@ seed = 42
 trace_buf_size = 0
 [semi_sync]
 num_islands = 2
+keep_pace = false # the in-memory transport cannot
 """
 
 

@@ -61,9 +61,11 @@ def test_a_killed_island_heals_before_its_first_step(run):
     assert events.index("heal") < events.index("inner")
 
 
-def test_a_stopped_island_resumes_without_repeating_or_skipping_a_step(run):
-    assert len(run.incarnations(0)) == 2
-    assert [e["step"] for e in run.events(0, "inner")] == list(range(1, run.step(0) + 1))
+def test_a_stopped_island_resumes_at_its_next_step_and_repeats_none(run):
+    """Later on, it may leave out steps to keep pace with its peer."""
+    first, second = ([e["step"] for e in events if e["event"] == "inner"] for events in run.incarnations(0))
+    assert second[0] == first[-1] + 1
+    assert first + second == sorted({*first, *second, run.step(0)})
 
 
 def test_the_data_audit_is_clean(run):

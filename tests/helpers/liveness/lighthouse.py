@@ -270,7 +270,7 @@ class GlooNetwork:
 
         clock = self.clock
         stack.enter_context(clock.installed(Condition=NotifiedCondition))
-        for name in ("peer_links", "rendezvous", "transport"):
+        for name in ("peer_links", "rendezvous"):
             patch(GLOO + name, PeerClient=partial(Client, self))
         patch(GLOO + "transport", ControlServer=partial(Server, self), advertised=lambda *_: "host")
         patch(

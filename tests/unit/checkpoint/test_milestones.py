@@ -31,6 +31,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.planning.resources import hub_disk, island_disk
 
@@ -150,7 +151,7 @@ def test_an_island_links_the_global_state_of_its_checkpoints(run):
     last = milestones(folder / "milestones")[-1]
     description, tensors = last.load()
     assert sorted(tensors) == ["anchor.0", "anchor.1", "momentum.0", "momentum.1"]
-    assert description["outer"] == last.outer and last.outer["positions"]
+    assert description["outer"] == last.outer and run_positions(last.outer)
     assert (last.path / "anchor.0.safetensors").samefile(folder / "step-14/anchor.0.safetensors")
 
 

@@ -9,6 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.helpers.config_values import TEXT, changed, configs, toml_values
+from torchtitan_diloco.config.defaults import AUTO_KEYS
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config, to_toml
 from torchtitan_diloco.config.schema.fields import get, keys, put, sections
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -28,6 +29,14 @@ NO_BASE = {key: get(RunConfig(), key) for key in keys()}
 LENIENT = settings(max_examples=150, suppress_health_check=list(HealthCheck))
 
 
+def without_auto(config: RunConfig) -> RunConfig:
+    """Replace each "auto" that stands for the key's default."""
+    for key in AUTO_KEYS:
+        if get(config, key) == "auto":
+            put(config, key, get(RunConfig(), key))
+    return config
+
+
 @pytest.mark.ci
 @LENIENT
 @given(config=configs())
@@ -42,7 +51,7 @@ def test_written_and_loaded_is_the_same(config: RunConfig, tmp_path_factory: pyt
         assert {p.split(": ")[1] for p in problems} == broken
         return
     config.job.name = config.job.name or "written"
-    assert load_config(file).config == config
+    assert load_config(file).config == without_auto(config)
 
 
 @pytest.mark.ci
@@ -55,7 +64,7 @@ def test_every_key_is_written_and_loaded(key: str, tmp_path: Path, monkeypatch: 
     other = changed(key)
     put(config, key, other)
     loaded = load_config_unruled(tmp_path, to_toml(config), monkeypatch)
-    assert loaded == config
+    assert loaded == without_auto(config)
     assert type(get(loaded, key)) is type(other)
     put(config, key, get(RunConfig(), key))
     assert loaded != config or key == "job.name"

@@ -395,7 +395,7 @@ def test_a_start_up_that_must_verify_a_corpus_has_no_limit() -> None:
     prepare([Path("text.txt")], "bundled:bpe2048", 64, Path("original"))
     shutil.copytree("original", "corpus", copy_function=shutil.copy)
     assert Job().environment["start_up_s"] == "0"
-    assert Job("--data.sources", '[{"path":"original"}]').environment["start_up_s"] == "1800"
+    assert Job("--data.sources", '[{"path":"original"}]').environment["start_up_s"] == "3600"
 
 
 def test_a_job_that_is_refused_leaves_the_other_chain_alone() -> None:

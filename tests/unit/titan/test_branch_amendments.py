@@ -14,7 +14,7 @@ from torchtitan_diloco import cli
 from torchtitan_diloco.checkpoint.branch_amendments import BranchSettings, inheritance
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
-from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.requests import ask
@@ -23,6 +23,7 @@ from torchtitan_diloco.outer.amendments import LR, LR_SCALE, SYNC_EVERY, WEIGHTS
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 
 CHECKPOINT, MILESTONE = "island-0/checkpoint/step-8", "island-0/checkpoint/milestones/step-8"
+RECIPE = Path(__file__).parents[3] / "train_configs/quickstart.toml"  # has the default outer step
 DILOCO = 'method = "diloco", sync_every = 2'
 COMMON = "--lr_scheduler.decay_ratio=0", "--optimizer.lr=1e-3", "--model.dim=32", "--validation.enable=false"
 
@@ -118,7 +119,8 @@ def decide(point, lr=1e-3, sync_every=2, weights=(1.0, 1.0), renamed=False, **ad
         if weight is not None
     }
     sources |= {name: {"path": name, "text": name, "weight": weight} for name, weight in added.items()}
-    found = inheritance(point, BranchSettings(SemiSyncConfig(sync_every=sync_every), lr, sources))
+    semi_sync = load_config(RECIPE, {"semi_sync.sync_every": sync_every}).config.semi_sync
+    found = inheritance(point, BranchSettings(semi_sync, lr, sources))
     values = {key: after for key, (_, after) in found.changes.items()}
     if WEIGHTS in values:
         values[WEIGHTS] = {Path(sources[name]["path"]).name: w for name, w in values[WEIGHTS].items()}

@@ -61,7 +61,7 @@ def opened(folder: Path, content: bytes, seq_len: int = 64, tokenizer: Any = TOK
 def test_an_island_gets_the_same_half_on_either_version_and_resumes_in_it(
     island: int, tmp_path: Path
 ) -> None:
-    seen = answers(tmp_path, f"island.id={island}", "training.steps=16")
+    seen = answers(tmp_path, f"island.id={island}", "training.steps=16", "checkpoint.keep_latest_k=0")
     assert set(seen) == set(np.random.default_rng(42).permutation(12).reshape(2, 6)[island])
     assert answers(tmp_path, f"island.id={island}", "training.steps=16", "checkpoint.load_step=9") == seen[9:]
 

@@ -72,7 +72,9 @@ class DefaultLayer:
                 self._base.put(key, values[key], origins[key])
         self._complete_sources(values, origins)
         self._note_unused_edition(of_edition, stored.values)
-        return RunDefaults(defaults.kept(values), stored.source)
+        # For these keys, "auto" means the value that the run has, even if the file has set it so far.
+        chosen = {key: get(self._run, key) for key in self._given[0].intersection(AUTO_KEYS)}
+        return RunDefaults(defaults.kept(values | chosen), stored.source)
 
     def _save_whole_model(self) -> None:
         """Drop a function's model-only last save, which is TorchTitan's default, unless a format is asked for as well."""

@@ -13,7 +13,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.outer import registry as names
 
 PLUGIN = """
-from torchtitan_diloco.semi_sync import register_semi_sync
+from torchtitan_diloco.semi_sync.base import register_semi_sync
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 
 @register_semi_sync("custom")
@@ -133,7 +133,7 @@ def test_a_name_that_an_installed_package_declares_is_known_before_and_loaded_wh
         "from torchtitan_diloco.config.load import load_config\n"
         f"load_config({str(tmp_path / 'run.toml')!r})\n"
         "assert 'my_package' not in sys.modules and 'torch' not in sys.modules\n"
-        "from torchtitan_diloco.semi_sync import method_class\n"
+        "from torchtitan_diloco.semi_sync.base import method_class\n"
         "print(method_class('custom').__name__)\n"
     )
     done = subprocess.run(
