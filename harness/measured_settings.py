@@ -19,8 +19,12 @@ PUBLISHED_DILOCO: Settings = FIXED_STEP | {
     "semi_sync.found": "wait_all",
     "semi_sync.decoupled.max_staleness": 8,
     "data.assignment": "shards",
+    "island.rewarm_steps": "none",
 }
-"""DiLoCo as published: a fixed outer step, float32, results that overwrite, a joint start and fixed shards."""
+"""DiLoCo as published: a fixed outer step, float32, results that overwrite, a joint start and fixed shards.
+
+An island that joins through a Lighthouse has no warm-up.
+"""
 
 LIGHT_ADAPTIVE_STEP: Settings = {
     "semi_sync.outer.adaptive": True,

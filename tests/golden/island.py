@@ -156,6 +156,7 @@ class DefaultCase:
             "semi_sync.num_islands": islands,
             "semi_sync.found": "wait_all",  # the comparison follows every island from the first slot
             "semi_sync.sync_every": sync_every,
+            "semi_sync.keep_pace": True,  # the default with a budget, here also without one
             "semi_sync.fragments": self.fragments,
             "semi_sync.overlap": self.overlap,
             "semi_sync.mix_alpha": self.alpha,

@@ -77,7 +77,29 @@ def _hub_merges(config: RunConfig) -> bool:
 def _can_keep_pace(config: RunConfig) -> bool:
     is_built_in = config.transport.kind in SHIPPED[TRANSPORT]  # a plug-in need not have `fastest_peer`
     has_transport = is_built_in and (_hub_merges(config) or commits_among_peers(config))
-    return has_transport and config.semi_sync.apply == "rebase" and config.island.own_sync_every is None
+    # In a run that counts steps, a small and fast island would end it after a fraction of its tokens.
+    has_budget = bool(config.training.tokens or config.training.cooldown_tokens)
+    may_skip_steps = config.semi_sync.apply == "rebase" and config.island.own_sync_every is None
+    return has_transport and has_budget and may_skip_steps
+
+
+def _has_outer_sgd(config: RunConfig) -> bool:
+    sync = config.semi_sync
+    return sync.traits.has_slots and not sync.traits.plain_average and sync.outer.name == "sgd"
+
+
+def _has_lighthouse(config: RunConfig) -> bool:
+    traits = config.semi_sync.traits
+    return traits.per_step or (traits.outer_loop and config.transport.traits.peer_to_peer)
+
+
+def _hub_relays(config: RunConfig) -> bool:
+    return config.semi_sync.traits.gossip and config.transport.traits.uses_hub
+
+
+def _lockstep_timeout_s(config: RunConfig) -> float:
+    """An exchange must fail before the collectives of the ranks that wait for it."""
+    return 0.9 * min(config.comm.train_timeout_seconds, config.comm.init_timeout_seconds)
 
 
 def _validates_held_out(config: RunConfig) -> bool:
@@ -134,7 +156,7 @@ TABLE = (
         lambda c: not (_merges(c) or c.semi_sync.traits.standalone),
         {"island.buffers": "outer_step"},
     ),
-    Defaults("Merged", _merges, {"semi_sync.codec.wire": "int4"}),
+    Defaults("Merged", _merges, {"semi_sync.codec.wire": "int4", "island.rewarm_steps": 20}),
     Defaults(
         "Merged, with `[[data.sources]]`",
         lambda c: _merges(c) and c.data.sources,
@@ -150,6 +172,7 @@ TABLE = (
         lambda c: _merges(c) and c.transport.traits.shards_payloads,
         {"island.gateways": "per_node"},
     ),
+    Defaults("With SGD as the outer optimizer", _has_outer_sgd, {"semi_sync.outer.momentum": 0.5}),
     Defaults(
         "`diloco` and `decoupled` with Nesterov SGD and the default merge weights, without RDA",
         lambda c: allows_adaptive(c) and c.semi_sync.merge.method != "rda",
@@ -166,7 +189,7 @@ TABLE = (
         {"semi_sync.apply": "rebase"},
     ),
     Defaults(
-        'With `apply = "rebase"` and a Lighthouse, a hub or a spool, unless an island has its own sync interval',
+        'With a token budget, `apply = "rebase"` and a built-in transport, unless an island has its own sync interval',
         _can_keep_pace,
         {"semi_sync.keep_pace": True},
     ),
@@ -181,18 +204,45 @@ TABLE = (
         {"semi_sync.decoupled.max_staleness": 32},
     ),
     Defaults(
-        "Merged with a Lighthouse",
-        commits_among_peers,
+        "Merged with a Lighthouse, and `gossip`",
+        lambda c: commits_among_peers(c) or c.semi_sync.traits.gossip,
+        {"transport.exchange_timeout_s": 300.0},
+    ),
+    Defaults(
+        "`sync`",
+        lambda c: c.semi_sync.traits.per_step,
+        {"transport.exchange_timeout_s": Derived("90% of the shorter `[comm]` timeout", _lockstep_timeout_s)},
+    ),
+    Defaults(
+        "With a Lighthouse",
+        _has_lighthouse,
         {
-            "transport.streams": 8,
-            "transport.exchange_timeout_s": 300.0,
             "lighthouse.heartbeat_timeout_s": Derived(
                 "60, or half of `transport.exchange_timeout_s` if that is less",
                 lambda c: min(60.0, c.transport.exchange_timeout_s / 2),
             ),
             "lighthouse.patience_s": 3600.0,
-            "island.unmerged_timeout_s": 1800.0,
         },
+    ),
+    Defaults(
+        "`gossip` through a hub",
+        _hub_relays,
+        {
+            # A restarted island waits by the first for the hub to drop its predecessor by the second.
+            "lighthouse.heartbeat_timeout_s": Derived(
+                "60, or `hub.heartbeat_timeout_s` if that is more",
+                lambda c: max(60.0, c.hub.heartbeat_timeout_s),
+            ),
+            "hub.heartbeat_timeout_s": Derived(
+                "`lighthouse.heartbeat_timeout_s`", lambda c: c.lighthouse.heartbeat_timeout_s
+            ),
+            "lighthouse.patience_s": 1800.0,
+        },
+    ),
+    Defaults(
+        "Merged with a Lighthouse",
+        commits_among_peers,
+        {"transport.streams": 8, "island.unmerged_timeout_s": 1800.0},
     ),
     Defaults(
         "Merged with a Lighthouse, unless `semi_sync.found` is set",

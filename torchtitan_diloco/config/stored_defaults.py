@@ -19,8 +19,11 @@ from torchtitan_diloco.store.migrations.defaults import defaults_of
 
 _OF_WEIGHTS = ("model.flavor_version", "data.held_out_from", "data.sources.bos")
 """The defaults that say what the weights were trained as. A run that loads only weights inherits these."""
-_OF_TRAINING = ("model.", "training.", "optimizer.", "lr_scheduler.", "loss.", "quantize.", "data.")
-"""A branch goes on with its origin's optimizer and data position, so it inherits the defaults of these sections."""
+_OF_TRAINING = (
+    *("model.", "training.", "optimizer.", "lr_scheduler.", "loss.", "quantize.", "data."),
+    "semi_sync.sync_every",
+)
+"""A branch goes on with its origin's optimizer, data position and links, so it inherits these defaults."""
 
 _UNREADABLE = (OSError, ValueError, KeyError, TypeError, AttributeError, UserError)
 """The job reports damage when it loads the folder."""

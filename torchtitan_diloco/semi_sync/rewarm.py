@@ -5,7 +5,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-DEFAULT_STEPS = 20  # with a hub
+DEFAULT_STEPS = 20
 
 
 class Rewarm:

@@ -139,6 +139,7 @@ class Campaign(Run):
     def _lighthouse(self, island: int) -> Settings:
         return self._scaled() | {
             "transport.kind": "gloo",
+            "island.rewarm_steps": 20,
             "transport.exchange_timeout_s": 2 * HEARTBEAT_TIMEOUT_S,
             "lighthouse.join_timeout_s": HEARTBEAT_TIMEOUT_S,
             "lighthouse.patience_s": 24 * HOUR_S,  # the calendar has no other job for a site that requeues

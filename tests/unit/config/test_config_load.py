@@ -94,7 +94,7 @@ def test_the_contracted_sections_are_there() -> None:
         "hub.worker_urls": [],
         "hub.worker_secret": "",
         "semi_sync.method": "diloco",
-        "semi_sync.sync_every": 100,
+        "semi_sync.sync_every": 20,
         "semi_sync.fragments": 1,
         "semi_sync.fragment_by": "tensor",
         "semi_sync.module_fqns_per_fragment": None,

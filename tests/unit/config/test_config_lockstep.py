@@ -94,9 +94,9 @@ def test_a_time_out_of_the_exchange_that_is_not_below_those_inside_the_island_is
     text = (
         f'[semi_sync]\nmethod = "sync"\n[comm]\n{key}_timeout_seconds = 90\n{other}_timeout_seconds = 500\n'
     )
-    (found,) = problems(tmp_path, text)
+    (found,) = problems(tmp_path, f"{text}[transport]\nexchange_timeout_s = 90\n")
     assert found.startswith(
-        f"FILE:4: transport.exchange_timeout_s: (90 s) must be less than comm.{key}_timeout_seconds (90 s)"
+        f"FILE:7: transport.exchange_timeout_s: (90 s) must be less than comm.{key}_timeout_seconds (90 s)"
     )
     file = tmp_path / "run.toml"
     assert load_config(file, ["--transport.exchange_timeout_s", "89"])

@@ -13,9 +13,10 @@ from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.markers import SAME_UPDATE
 from torchtitan_diloco.config.schema.outer import OuterConfig
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.traits import TRANSPORTS, TransportTraits
+from torchtitan_diloco.config.traits import TRANSPORTS, TransportTraits, method_traits
 from torchtitan_diloco.config.validation.consistency import LOCKSTEP, must_agree
 from torchtitan_diloco.config.validation.tuning import interval_notes
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.store.migrations.defaults import defaults_of
 
 SHORT = """
@@ -48,7 +49,7 @@ def test_a_short_hub_file_starts_alone_and_shows_the_origin(capsys):
         "hub.pem",
         "tokens.toml",
     )
-    assert config.semi_sync.keep_pace and config.semi_sync.outer.adaptive
+    assert config.semi_sync.outer.adaptive
     assert dispatch(["validate", "run.toml", "--all", *HUB.split()]) == 0
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert 'data.assignment = "elastic" default' in lines
@@ -103,6 +104,7 @@ def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
     monkeypatch.setitem(TRANSPORTS, "pigeon", TransportTraits(hub_link=True))
     config = RunConfig()
     config.transport.kind = "pigeon"
+    config.training.tokens = 10**9
     defaults.fill([config], [()], {})
     assert config.semi_sync.apply == "rebase" and not config.semi_sync.keep_pace
 
@@ -110,12 +112,22 @@ def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
 @pytest.mark.parametrize(
     "flags, key, value",
     [
-        ("--semi_sync.outer.adaptive false", "semi_sync.outer.momentum", 0.9),
+        ("--semi_sync.outer.adaptive false", "semi_sync.outer.momentum", 0.5),
+        ("--semi_sync.merge.method rda", "semi_sync.outer.momentum", 0.5),
+        ("--semi_sync.method gossip", "semi_sync.outer.momentum", 0.5),
+        ("--semi_sync.outer.name adamw", "semi_sync.outer.momentum", 0.9),
+        ("--training.steps 1000", "semi_sync.keep_pace", False),
+        ("--training.tokens 1B", "semi_sync.keep_pace", True),
+        ("", "island.rewarm_steps", 20),
+        ("--semi_sync.method gossip", "lighthouse.heartbeat_timeout_s", 60),
+        (f"{HUB} --semi_sync.method gossip", "hub.heartbeat_timeout_s", 60),
+        (f"{HUB} --semi_sync.method gossip --lighthouse.heartbeat_timeout_s 3", "hub.heartbeat_timeout_s", 3),
+        (f"{HUB} --semi_sync.method gossip --hub.heartbeat_timeout_s 99", "lighthouse.heartbeat_timeout_s", 99),
         ("--semi_sync.outer.adaptive false", "semi_sync.outer.fade_ratio", 0.2),
         ("--semi_sync.outer.adaptive true", "semi_sync.outer.momentum", 0.5),
         ("--semi_sync.outer.momentum 0.3", "semi_sync.outer.momentum", 0.3),
         ("--semi_sync.outer.fade_ratio 0.2", "semi_sync.outer.fade_ratio", 0.2),
-        ("--semi_sync.apply overwrite", "semi_sync.keep_pace", False),
+        ("--training.tokens 1B --semi_sync.apply overwrite", "semi_sync.keep_pace", False),
         ("--semi_sync.found wait_all", "lighthouse.first_island", None),
         ("--transport.streams none", "transport.streams", None),
         ("--transport.exchange_timeout_s 30", "lighthouse.heartbeat_timeout_s", 15),
@@ -137,13 +149,54 @@ def test_a_choice_is_kept_also_in_the_run_folders_copy(flags, key, value):
 
 def test_islands_agree_although_one_has_its_own_settings():
     text = SHORT.replace("nodes = 2", 'semi_sync.sync_every = 50, checkpoint.async_mode = "disabled"')
-    first, second = (load(f"--island.id {i}", text).config for i in range(2))
+    first, second = (load(f"--island.id {i} --training.tokens 1B", text).config for i in range(2))
     assert agreement(first) == agreement(second) and not first.semi_sync.keep_pace
     assert (first.checkpoint.async_mode, second.checkpoint.async_mode) == ("async", "disabled")
 
 
 def test_a_site_can_be_added_since_the_data_is_elastic():
     assert len(load("--semi_sync.num_islands 1").config.islands) == 2
+
+
+MINIMAL = """
+model.name = "llama3"
+semi_sync.num_islands = 2
+data.sources = [{ path = "corpus", prepare_from = "bundled:kjv" }]
+"""
+ADDRESSES = {"gloo": "--lighthouse.address http://127.0.0.1:1", "hub": '--transport.urls ["http://127.0.0.1:1"]'}
+
+
+@pytest.mark.parametrize("has_address", [False, True])
+@pytest.mark.parametrize(
+    "method, route",
+    [
+        pytest.param(method, route, id=f"{method}, {route.kind} {route.flags}")
+        for method in support.METHODS
+        for route in support.ROUTES
+        if route.carries(method_traits(method))
+    ],
+)
+def test_a_minimal_file_gets_no_note_about_a_default(method, route, has_address):
+    address = ADDRESSES.get(route.kind, "") * has_address
+    resolved = load(f"--semi_sync.method {method} --transport.kind {route.kind} {route.flags} {address}", MINIMAL)
+    assert [each for each in findings.check(resolved) if each.key not in resolved.written] == []
+
+
+def test_sync_waits_for_a_peer_almost_as_long_as_its_ranks_wait_for_each_other():
+    config = load("--semi_sync.method sync", MINIMAL).config
+    assert (config.transport.exchange_timeout_s, config.lighthouse.heartbeat_timeout_s) == (270, 60)
+    config = load("--semi_sync.method sync --comm.train_timeout_seconds 100", MINIMAL).config
+    assert (config.transport.exchange_timeout_s, config.lighthouse.heartbeat_timeout_s) == (90, 45)
+
+
+@pytest.mark.parametrize("edition", [{}, {"edition": 2}])
+def test_a_gossip_run_of_an_earlier_release_keeps_its_mathematics(edition):
+    recorded = {"job": edition, "semi_sync": {"method": "gossip", "outer": {"momentum": 0.9}}}
+    Path("run.toml").write_text(MINIMAL)
+    stored = RunDefaults(defaults_of(recorded, {}), Source.RUN)
+    config = load_config("run.toml", {"semi_sync.method": "gossip"}, defaults=stored).config
+    assert (config.semi_sync.sync_every, config.semi_sync.outer.momentum) == (100, 0.9)
+    assert config.island.buffers == "outer_step"
 
 
 @pytest.mark.ci
@@ -164,9 +217,7 @@ def test_no_valid_combination_gains_an_error_or_a_warning(method, text):
                 before = load(f"{flags} --job.edition 1", text)
             except ConfigError:
                 continue
-            # The defaults keep pace, but cannot choose the token budget which that calls for.
-            gained = warnings(load(flags, text)) - warnings(before)
-            assert all("set training.tokens" in each for each in gained), flags
+            assert warnings(load(flags, text)) <= warnings(before), flags
             checked += 1
     assert checked
 
@@ -184,12 +235,12 @@ def test_a_wrong_value_gives_one_error(flag):
 @pytest.mark.parametrize(
     ("flags", "is_noted"),
     [
-        ("", True),  # the default interval
+        ("", False),
         ("--semi_sync.sync_every 60", True),
-        (f"{HUB} --semi_sync.method decoupled", True),
+        (f"{HUB} --semi_sync.method decoupled --semi_sync.sync_every 100", True),
         ("--semi_sync.sync_every 50", False),
-        ("--semi_sync.num_islands 1", True),  # the second table is a site that joins later
-        ("--semi_sync.method sync", False),
+        ("--semi_sync.num_islands 1 --semi_sync.sync_every 100", True),  # the second table is a site that joins later
+        ("--semi_sync.method sync --semi_sync.sync_every 100", False),
     ],
 )
 def test_an_interval_at_which_added_sites_may_not_pay_gets_a_note(flags, is_noted):

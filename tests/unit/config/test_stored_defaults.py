@@ -32,7 +32,7 @@ KEPT = {
     "optimizer.beta2": (0.95, 0.99),
     "data.held_out": (0.001, 0.02),
     "checkpoint.keep_latest_k": (3, 2),
-    "island.rewarm_steps": (None, 20),
+    "island.rewarm_steps": (20, 0),
 }
 """Key -> its default in this release and in a later one."""
 TIMEOUT = "comm.train_timeout_seconds"

@@ -108,7 +108,7 @@ def test_a_slow_link_gets_int4_and_fragments_before_a_longer_interval(planned):
 
 
 def test_unequal_islands_that_keep_pace_need_no_hub(planned):
-    advice = planned(UNEQUAL, "")["recommendation"]
+    advice = planned(f"{UNEQUAL} --training.tokens 10B", "")["recommendation"]
     assert advice["settings"]["semi_sync.method"] == "diloco" and advice["notes"] == []
     assert advice["merged_share"] >= 0.95
 

@@ -147,7 +147,7 @@ class IslandConfig:
     one on each node (docs/guides/large-models.md#gateways)."""
     rewarm_steps: Annotated[int | None, AT_LEAST_0, KEPT] = None
     """Steps of linear learning-rate warm-up when the island continues a run without optimizer state, as after joining
-    without a checkpoint; 0 = none; absent = 20 with a hub, after a rollback or from a milestone, otherwise 0."""
+    without a checkpoint; 0 = none; "none" = 20 with a hub, after a rollback or from a milestone, and otherwise 0."""
     exchange_frozen: Annotated[bool, KEPT, RunWide(ONE_MODEL)] = False
     """Exchange frozen parameters too, for islands that start with different weights. Must be equal on all islands. It is
     turned on automatically for a checkpoint whose run exchanged frozen parameters."""
@@ -348,7 +348,7 @@ class SemiSyncConfig:
     method: Annotated[str, registered(METHOD)] = "diloco"
     """Registered method, for instance "none" (plain TorchTitan), "sync" (gradients are averaged in every step), "local_sgd",
     "diloco"."""
-    sync_every: Annotated[int, AT_LEAST_1] = 100
+    sync_every: Annotated[int, AT_LEAST_1] = 20
     """Sync interval (H): inner steps between two sends of one fragment. With method "sync", the steps that one `round` event
     summarizes."""
     fragments: Annotated[int, AT_LEAST_1] = 1

@@ -43,7 +43,6 @@ def add_transport(draft: Draft, inputs: Inputs, profiles: Sequence[Profile]) -> 
     if all(each.site.network == "mutual" and each.site.arch == "x86_64" for each in profiles):
         draft.put("lighthouse.address", _url(host, "http", LIGHTHOUSE_PORT))
         draft.put("lighthouse.overtake", True, "a site trains on if it can pass the model of a queued one")
-        draft.put("island.rewarm_steps", 20, "a site that joins late warms up, as it does with a hub")
         draft.remarks.append(
             "Transport: gloo, since the sites reach each other. It is not encrypted, so use a private network."
         )

@@ -4,7 +4,7 @@ import pytest
 
 from torchtitan_diloco.config.load import load_config
 
-RUN = 'model.name = "llama3"\nsemi_sync = { method = "diloco", num_islands = 2 }\n'
+RUN = 'model.name = "llama3"\nsemi_sync = { method = "diloco", num_islands = 2, keep_pace = true }\n'
 LIGHTHOUSE = 'lighthouse.address = "http://10.0.0.1:29510"\n'
 
 
