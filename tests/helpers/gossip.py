@@ -57,6 +57,7 @@ class Island:
         steps: int,
         size: int = 64,
         name: str = "a",
+        averaged: Sequence[str] = (),
         **setup: Any,
     ) -> None:
         self.number, self.steps, self.step, self.tokens, self.curvature = number, steps, 0, 1, 1.0
@@ -67,8 +68,8 @@ class Island:
         self.hooks: dict[int, Callable[[], object]] = {}  # by step, called before its exchange
         group, self.trace = IslandGroup(), Recorder()
         self.setup = Setup(
-            config, steps, number, name, 0.0, "run", group, IslandParameters([model], group), self.trace, DrainFlag(),
-            make_transport=None, make_mailbox=make_mailbox, probe=lambda: self.flat[size:].view(8, -1).clone(),
+            config, steps, number, name, 0.0, "run", group, IslandParameters([model], group, (), averaged), self.trace,
+            DrainFlag(), make_transport=None, make_mailbox=make_mailbox, probe=lambda: self.flat[size:].view(8, -1).clone(),
             **setup,
         )  # fmt: skip
         self.method = make_method(self.setup)

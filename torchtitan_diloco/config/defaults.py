@@ -152,8 +152,8 @@ TABLE = (
         },
     ),
     Defaults(
-        "`gossip` and `sync`",
-        lambda c: not (_merges(c) or c.semi_sync.traits.standalone),
+        "`sync` and the methods of plug-ins",
+        lambda c: not (c.semi_sync.traits.averages_buffers or c.semi_sync.traits.standalone),
         {"island.buffers": "outer_step"},
     ),
     Defaults("Merged", _merges, {"semi_sync.codec.wire": "int4", "island.rewarm_steps": 20}),

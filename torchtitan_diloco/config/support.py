@@ -87,7 +87,7 @@ FEATURES = (
     Feature(
         "[Averaged buffers](../guides/outer-step.md#buffers)",
         "--island.buffers average",
-        lambda m: m.shared_anchor,
+        lambda m: m.averages_buffers,
     ),
     Feature("Top-k deltas", "--semi_sync.codec.wire topk", lambda m: m.shared_anchor),
     Feature(

@@ -35,6 +35,11 @@ class MethodTraits:
     """The learning rates and the end of the run can follow ``training.tokens``."""
 
     @property
+    def averages_buffers(self) -> bool:
+        """Whether the method can average a model's buffers. A plug-in computes its own deltas."""
+        return self.shared_anchor or self.gossip
+
+    @property
     def has_slots(self) -> bool:
         """Whether islands synchronize in slots, every ``sync_every`` steps."""
         return not (self.standalone or self.per_step)

@@ -138,7 +138,7 @@ def _averaged_buffers(trainer: Trainer, group: IslandGroup) -> list[str]:
 
 def _averages_buffers(config: IslandTrainerConfig) -> bool:
     sync = config.semi_sync
-    if not sync.traits.shared_anchor:  # such a method computes its own deltas
+    if not sync.traits.averages_buffers:
         return False
     if tape := sync.decoupled.replay:
         return has_averaged_buffers(tape, config.island.id)

@@ -122,7 +122,11 @@ def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
         ("--semi_sync.method gossip", "lighthouse.heartbeat_timeout_s", 60),
         (f"{HUB} --semi_sync.method gossip", "hub.heartbeat_timeout_s", 60),
         (f"{HUB} --semi_sync.method gossip --lighthouse.heartbeat_timeout_s 3", "hub.heartbeat_timeout_s", 3),
-        (f"{HUB} --semi_sync.method gossip --hub.heartbeat_timeout_s 99", "lighthouse.heartbeat_timeout_s", 99),
+        (
+            f"{HUB} --semi_sync.method gossip --hub.heartbeat_timeout_s 99",
+            "lighthouse.heartbeat_timeout_s",
+            99,
+        ),
         ("--semi_sync.outer.adaptive false", "semi_sync.outer.fade_ratio", 0.2),
         ("--semi_sync.outer.adaptive true", "semi_sync.outer.momentum", 0.5),
         ("--semi_sync.outer.momentum 0.3", "semi_sync.outer.momentum", 0.3),
@@ -163,7 +167,10 @@ model.name = "llama3"
 semi_sync.num_islands = 2
 data.sources = [{ path = "corpus", prepare_from = "bundled:kjv" }]
 """
-ADDRESSES = {"gloo": "--lighthouse.address http://127.0.0.1:1", "hub": '--transport.urls ["http://127.0.0.1:1"]'}
+ADDRESSES = {
+    "gloo": "--lighthouse.address http://127.0.0.1:1",
+    "hub": '--transport.urls ["http://127.0.0.1:1"]',
+}
 
 
 @pytest.mark.parametrize("has_address", [False, True])
@@ -178,7 +185,9 @@ ADDRESSES = {"gloo": "--lighthouse.address http://127.0.0.1:1", "hub": '--transp
 )
 def test_a_minimal_file_gets_no_note_about_a_default(method, route, has_address):
     address = ADDRESSES.get(route.kind, "") * has_address
-    resolved = load(f"--semi_sync.method {method} --transport.kind {route.kind} {route.flags} {address}", MINIMAL)
+    resolved = load(
+        f"--semi_sync.method {method} --transport.kind {route.kind} {route.flags} {address}", MINIMAL
+    )
     assert [each for each in findings.check(resolved) if each.key not in resolved.written] == []
 
 
@@ -239,7 +248,10 @@ def test_a_wrong_value_gives_one_error(flag):
         ("--semi_sync.sync_every 60", True),
         (f"{HUB} --semi_sync.method decoupled --semi_sync.sync_every 100", True),
         ("--semi_sync.sync_every 50", False),
-        ("--semi_sync.num_islands 1 --semi_sync.sync_every 100", True),  # the second table is a site that joins later
+        (
+            "--semi_sync.num_islands 1 --semi_sync.sync_every 100",
+            True,
+        ),  # the second table is a site that joins later
         ("--semi_sync.method sync --semi_sync.sync_every 100", False),
     ],
 )

@@ -171,9 +171,8 @@ def test_islands_must_average_the_same_tensors():
     assert spec_of(AVERAGED).differences(spec_of(other)) == [buffers.AVERAGED_BUFFERS]
 
 
-@pytest.mark.parametrize("method", ["gossip", "sync"])
-def test_a_method_that_cannot_average_refuses_only_the_explicit_value(method):
-    settings = {"semi_sync.method": method, "semi_sync.num_islands": 2}
+def test_a_method_that_cannot_average_refuses_only_the_explicit_value():
+    settings = {"semi_sync.method": "sync", "semi_sync.num_islands": 2}
     assert run_config(settings).island.buffers == "outer_step"
-    with pytest.raises(UserError, match=rf'island\.buffers.*"average" is not supported with .*"{method}"'):
+    with pytest.raises(UserError, match=r'island\.buffers.*"average" is not supported with .*"sync"'):
         run_config(settings | {"island.buffers": "average"})

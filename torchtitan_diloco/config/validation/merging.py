@@ -71,7 +71,7 @@ def _broken_plugin(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
 def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (keys, message) for each setting that the method cannot apply."""
     sync = config.semi_sync
-    if config.island.buffers == "average" and not (sync.traits.shared_anchor or sync.traits.standalone):
+    if config.island.buffers == "average" and not (sync.traits.averages_buffers or sync.traits.standalone):
         yield (
             ("island.buffers", "semi_sync.method"),
             f'"average" is not supported with semi_sync.method = "{sync.method}"; remove it or use "diloco"',

@@ -80,7 +80,8 @@ def defaults_of(
         values |= _not_compared_of_edition_2(has_hub=has_hub or bool(compared))
     elif compared and not recorded:
         values[_HAS_UNKNOWN_EDITION] = True
-    if not _averages_buffers(compared, outer or {}):
+    is_gossip = stored.get("semi_sync.method") == "gossip" or "gossip" in (outer or {})
+    if is_gossip or not _averages_buffers(compared, outer or {}):
         values["island.buffers"] = "outer_step"
     return values
 

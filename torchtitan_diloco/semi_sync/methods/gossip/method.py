@@ -12,6 +12,7 @@ import torch
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.transport import Heal
 from torchtitan_diloco.observe.tokens import Cause
+from torchtitan_diloco.outer.buffers import AVERAGE, MARK, OUTER_STEP, SETTING
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.gossip import blocks_of
@@ -22,6 +23,7 @@ from torchtitan_diloco.runtime import in_background, time
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.guard import round_fields
 from torchtitan_diloco.semi_sync.loss_guard import LossGuard, Verdict
+from torchtitan_diloco.semi_sync.methods.gossip.buffers import AveragedBuffers, Values
 from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
 from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
 from torchtitan_diloco.semi_sync.methods.gossip.guard import GossipGuard, is_rejected
@@ -63,6 +65,7 @@ class Gossip(SemiSync):
         self.optimizer = OuterSGD(outer.lr, outer.momentum, outer.nesterov, schedule)
         self.blocks = blocks_of(setup.parameters.specs.values())
         self.outer = GossipState(self.blocks, initial_plan(config.gossip, self.blocks))
+        self.buffers = AveragedBuffers(self.blocks)
         self.gateway = Gateway(setup)
         self.guidance = Guidance(setup, self.outer, self.gateway)
         self.data = FixedShards(setup)
@@ -131,7 +134,7 @@ class Gossip(SemiSync):
         outer = self.outer
         gateway = self.gateway
         withheld = verdict.action != "send"
-        deltas, finite = self._deltas()
+        deltas, local, finite = self._deltas()
         mixed = self._await_mix1()
 
         report = None
@@ -144,11 +147,12 @@ class Gossip(SemiSync):
         is_usable = finite and not (discarded or withheld)
         # An island without a usable delta still mixes, with no weight, and so gets its partners' deltas.
         counts = outer.counts if is_usable else (0, 0)
+        buffers = self.buffers.rebased(local, outer.anchor, mixed) if is_usable else self.buffers.read(mixed)
 
         # The probe comes first, because it decides whether Mix2 runs, and on which blocks.
         distance = self.guidance.probe(deltas)
         ranking = self.guidance.ranks_blocks(distance)
-        gateway.run(lambda: gateway.mixer.mix2(deltas, counts, every_block=ranking, report=report), "Mix2")
+        gateway.run(lambda: gateway.mixer.mix2(deltas, counts, ranking, report, buffers, mixed), "Mix2")
         if distance and ranking:
             self.guidance.rank_blocks(distance, deltas)
         self._stop_if_interrupted()
@@ -157,7 +161,7 @@ class Gossip(SemiSync):
         rejected = False
         if self.group.is_gateway:
             rejected = self.guard.settle(report, gateway.mixer.of_anchor, alone or gateway.mixer.of_delta)
-            norms = self._step_anchor(mixed, deltas, withheld=withheld)
+            norms = self._step_anchor(mixed, deltas, buffers, withheld=withheld)
             norms |= round_fields(alone.report if alone else report)
             if verdict.is_rejected:
                 gateway.mixer.count_rejected()
@@ -176,18 +180,21 @@ class Gossip(SemiSync):
         if was_reset and (error := self.group.broadcast(self.guard.error())):
             raise error
 
-    def _step_anchor(self, mixed: Blocks, deltas: Blocks, *, withheld: bool) -> dict[str, float]:
+    def _step_anchor(
+        self, mixed: Blocks, deltas: Blocks, buffers: Values, *, withheld: bool
+    ) -> dict[str, float]:
         """Take the outer step from the mixed anchors, on the gateway. Return its norms for the `round` event."""
         outer = self.outer
         mixer = self.gateway.mixer
         if is_rejected(mixer.of_anchor):
             outer.momentum = {}  # it includes the rejected delta
         norms = {}
+        start = self.buffers.replaced(mixed, self.buffers.steadied(buffers, outer.anchor))
         has_no_delta = withheld and not any(delta.any() for delta in deltas.values())
         if has_no_delta:
-            outer.skip_step(mixed)  # the momentum alone would carry the anchor away
+            outer.skip_step(start)  # the momentum alone would carry the anchor away
         else:
-            norms = outer.outer_step(self.optimizer.at(outer.round), mixed, deltas).metrics()
+            norms = outer.outer_step(self.optimizer.at(outer.round), start, deltas).metrics()
         outer.origin = mixed if mixer.keeps_origin else {}
         return norms
 
@@ -214,12 +221,16 @@ class Gossip(SemiSync):
     def _interval(self) -> int:
         return self.setup.sync_every or self.setup.config.sync_every
 
-    def _deltas(self) -> tuple[Blocks, bool]:
-        """Return anchor - local parameters, or zeros if any value is not finite, and whether all are."""
-        deltas = {
-            name: torch.sub(self.outer.anchor[name], flat, out=flat) for name, flat in self._gather().items()
-        }
+    def _deltas(self) -> tuple[Blocks, Values, bool]:
+        """Return anchor - local parameters, the averaged buffers, and whether all values are finite.
+
+        The deltas are zero for those buffers, and everywhere if any value is not finite.
+        """
+        flats = self._gather()
+        buffers = self.buffers.read(flats)
+        deltas = {name: torch.sub(self.outer.anchor[name], flat, out=flat) for name, flat in flats.items()}
         finite = self.group.broadcast(all(map(is_finite, deltas.values())))
+        self.buffers.clear(deltas)
         self._non_finite_rounds = 0 if finite else self._non_finite_rounds + 1
         if not finite:
             if self._non_finite_rounds == self.setup.config.max_failed_slots:
@@ -232,7 +243,7 @@ class Gossip(SemiSync):
                 delta.zero_()
             if self.setup.replica is not None:
                 self.setup.replica.drop_moments()
-        return deltas, finite
+        return deltas, buffers, finite
 
     def _await_mix1(self) -> Blocks:
         mixed: Blocks = {}  # filled in place, because ``run`` would broadcast a returned model to all ranks
@@ -399,6 +410,7 @@ class Gossip(SemiSync):
         data = [self.data.lineage, self.data.positions]
         own = {"data": data, "settings": self._fixed_settings(), "account": self.token_account.state()}
         own |= self.rewarm.state()
+        own |= {MARK: True} if self.buffers else {}
         return {"gossip": description, "guard": self.guard.state() | self.loss_guard.state(), **own}, tensors
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
@@ -407,6 +419,9 @@ class Gossip(SemiSync):
         for key, value in self._fixed_settings().items():
             if description["settings"][key] != value:
                 raise ValueError(f"gossip cannot change {key}; set it back to {description['settings'][key]}")
+        rule = AVERAGE if description.get(MARK) else OUTER_STEP
+        if description["gossip"]["round"] and (rule == AVERAGE) != bool(self.buffers):
+            raise ValueError(f'its run has {SETTING} = "{rule}"; set that, or start a branch')
         self.outer.load(description["gossip"], tensors)
         self.data.lineage, self.data.positions = description["data"]
         self.token_account.restore(description.get("account"), [self.outer.counts[1]])

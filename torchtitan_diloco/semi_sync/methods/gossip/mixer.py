@@ -17,6 +17,7 @@ from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.gossip import pair_of
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.shares import weights
+from torchtitan_diloco.semi_sync.methods.gossip.buffers import AveragedBuffers, Values
 from torchtitan_diloco.semi_sync.methods.gossip.guard import (
     Finding,
     findings_in,
@@ -58,6 +59,7 @@ class Mixer:
         self.mailbox = mailbox
         self.sessions: list[Session] = []
         self._codec = make_codec(config.codec.wire, block=config.codec.block, rounding=config.codec.rounding)
+        self._buffers = AveragedBuffers(state.blocks)
         self._weights: dict[int, float] = {}  # of the round's last mix
         self.stretch = ""
         """The name under which this island's tokens are counted."""
@@ -108,13 +110,25 @@ class Mixer:
             # An island that missed the previous Mix1 has another origin, and could not decode a difference.
             shared = origin is not None and all(header["origin"] == origin for header in headers.values())
             mixed = self._copy_anchor()
-            self._average(session, headers, mixed, compress=shared, origin=state.origin)
+            exact = self._buffers.read(mixed) if shared else {}
+            self._average(session, headers, mixed, compress=shared, origin=state.origin, exact=exact)
+            if exact:
+                self._buffers.write(mixed, exact)
         return mixed
 
     def mix2(
-        self, deltas: Blocks, counts: tuple[int, int], every_block: bool, report: DeltaReport | None = None
+        self,
+        deltas: Blocks,
+        counts: tuple[int, int],
+        every_block: bool,
+        report: DeltaReport | None,
+        buffers: Values,
+        mixed: Blocks,
     ) -> None:
-        """Mix the deltas of the planned blocks in place."""
+        """Mix the deltas of the planned blocks in place, and with them the values of all averaged ``buffers``.
+
+        An island whose delta is rejected falls back on the buffers in ``mixed``, the result of Mix1.
+        """
         plan = self.state.plan
         kind = self.config.gossip.mix2
         if kind == "none":
@@ -137,8 +151,11 @@ class Mixer:
                     # A weight of zero is not enough: the island keeps its own values wherever nothing is mixed.
                     for delta in deltas.values():
                         delta.zero_()
+                    buffers.update(self._buffers.read(mixed))
                 planned = {name: deltas[name] for name in names}
-                self._average(session, headers, planned, compress=not self._codec.is_plain, origin={})
+                compress = not self._codec.is_plain
+                self._average(session, headers, planned, compress=compress, origin={}, exact=buffers)
+                self._buffers.clear(deltas)  # a codec need not keep their zeros
 
     def final_average(self) -> Blocks:
         """Return the uncompressed mean of all live islands' anchors. Raises Resumable if they cannot agree on it."""
@@ -209,9 +226,22 @@ class Mixer:
         return {name: flat.clone() for name, flat in self.state.anchor.items()}
 
     def _average(
-        self, session: Session, headers: Headers, values: Blocks, *, compress: bool, origin: Blocks
+        self,
+        session: Session,
+        headers: Headers,
+        values: Blocks,
+        *,
+        compress: bool,
+        origin: Blocks,
+        exact: Values | None = None,
     ) -> None:
+        """Average ``values`` in place, and likewise the buffers in ``exact``, which skip the codec."""
         Average(session, values, self._weigh(headers), self._codec, compress, origin).run()
+        if exact:
+            topics = {
+                f"buffer:{name}": flat for name, flat in exact.items()
+            }  # a block may have the same name
+            Average(session, topics, self._weigh(headers), self._codec, compress=False, origin={}).run()
         arrived = {i: header for i, header in headers.items() if i not in session.missed}
         self._weights = self._weigh(arrived)
         # A Mix2 of some blocks passes on only that share of a partner's tokens.
