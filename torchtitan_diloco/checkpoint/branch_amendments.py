@@ -25,7 +25,8 @@ class BranchSettings:
 
     Attributes:
         lr: ``optimizer.lr``; None if the trainer was not configured from a TOML file.
-        sources: Name -> ``path``, ``text`` (see ``SampleOrder``) and ``weight`` of each of the island's sources.
+        sources: Name -> ``path``, ``text`` (see ``SampleOrder``) and ``weight`` of each of the island's sources, and
+            as ``setting`` the value of its key ``weight``, which need not be a number.
     """
 
     semi_sync: SemiSyncConfig
@@ -151,7 +152,7 @@ def _inherit_weights(
     by_path = {table["path"]: table["weight"] for table in tables}
     by_place = dict(zip(amended, (table["weight"] for table in tables), strict=False))
     if all(
-        configured[name] == by_path.get(own.sources[name]["path"], by_place.get(before, 1.0))
+        own.sources[name]["setting"] == by_path.get(own.sources[name]["path"], by_place.get(before, 1.0))
         for name, before in former.items()
     ):
         found.changes[WEIGHTS] = [{}, weights]

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -21,10 +22,16 @@ from torchtitan_diloco.cli.arguments import (
     shown_as_output,
 )
 from torchtitan_diloco.cli.sources import run_folders
+from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.config.schema.ranges import SHARE_FORM, is_share
 from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
 from torchtitan_diloco.data.corpus import first_tokens
-from torchtitan_diloco.data.divided.building import divide, divide_listed, prepare_share
+from torchtitan_diloco.data.divided.building import (
+    default_format_of_parts,
+    divide,
+    divide_listed,
+    prepare_share,
+)
 from torchtitan_diloco.data.divided.index import (
     COMMON,
     Division,
@@ -59,9 +66,9 @@ _FLAGS = Settings(input="--input", output="--output", tokenizer="--tokenizer", s
 class Prepare:
     """Tokenize text and pack it into a corpus folder.
 
-    In a text file, blank lines separate the documents, unless you give --format file. A JSONL file has one document per
-    line, and a table has one per row. If the input exceeds 16 MiB, a command that was interrupted or has failed resumes
-    when you run it again.
+    A file of code or Markdown is one document, and in other text, blank lines separate the documents. A JSONL file has one
+    document per line, and a table has one per row. If the input exceeds 16 MiB, a command that was interrupted or has
+    failed resumes when you run it again.
     """
 
     input: Annotated[tuple[str, ...], shown("SOURCE...")]
@@ -78,9 +85,9 @@ class Prepare:
     """The corpus folder to create."""
     text_key: Annotated[str, shown("KEY")] = "text"
     """The JSONL key or table column that contains the text."""
-    format: Format = "auto"
-    """Format of the input. `auto` detects it for each file. `file` makes each text file one document, and `lines`
-    each line.
+    format: Annotated[InputFormat | None, shown("FORMAT", "detected for each file")] = None
+    """Format of the input, such as `jsonl` or `csv`. `file` makes each text file one document, and `lines` each line.
+    `auto` detects the format, but also cuts code and Markdown at blank lines.
     """
     bos: Literal["always", "tokenizer"] = "always"
     """`always` begins each document with the BOS token that the tokenizer names. `tokenizer` does so only if the tokenizer
@@ -98,13 +105,23 @@ class Prepare:
     def run(self) -> None:
         """Prepares and shows a summary."""
         if not (self.share or is_divided(self.output)):
-            print(_summary(self.output, self._prepare(self.input, self.output, lambda records: None)))
+            print(
+                _summary(
+                    self.output, self._prepare(self.input, self.output, lambda records: None, self.format)
+                )
+            )
             return
-        parts = prepare_share(self.input, self.output, _checked_share(self.share), self._prepare)
+        share = _checked_share(self.share)
+        tokenize = partial(self._prepare, form=self.format or default_format_of_parts(self.output))
+        parts = prepare_share(self.input, self.output, share, tokenize)
         print(f"{self.output}: the {len(parts)} parts of the share {self.share} are ready")
 
     def _prepare(
-        self, inputs: Sequence[str | Path], output: Path, check: Callable[[Sequence[FileRecord]], None]
+        self,
+        inputs: Sequence[str | Path],
+        output: Path,
+        check: Callable[[Sequence[FileRecord]], None],
+        form: Format | None,
     ) -> Manifest:
         with _preparing() as progress:
             return prepare(
@@ -117,7 +134,7 @@ class Prepare:
                 progress=progress,
                 settings=_FLAGS,
                 jobs=self.jobs,
-                input_format=self.format,
+                input_format=form,
                 bos=self.bos,
                 max_bad_rows=self.max_bad_rows,
                 report=lambda message: print(message, file=sys.stderr),

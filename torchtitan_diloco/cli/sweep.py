@@ -27,7 +27,15 @@ from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.observe.views.terminal import grids, warning_lines, wide_console
 from torchtitan_diloco.sweep.grid import SEED_KEYS, Arm, Point, expand, parse_axes, read_arms
 from torchtitan_diloco.sweep.results import Results
-from torchtitan_diloco.sweep.trials import FINAL, RunNames, Trial, require_same_data, shared_state, train
+from torchtitan_diloco.sweep.trials import (
+    FINAL,
+    RunNames,
+    Trial,
+    as_edition_2,
+    require_same_data,
+    shared_state,
+    train,
+)
 from torchtitan_diloco.units import first_names
 
 
@@ -120,6 +128,12 @@ def plan(options: SweepOptions, overrides: Sequence[str]) -> Sweep:
             begun = _trials(options, [*overrides, "--job.edition=1"], points)
             if any(names.earlier_name(trial.request) for trial in begun):
                 trials = begun
+    elif names.has_runs:
+        begun = list(map(as_edition_2, trials))
+        if any(
+            trial.request.config.job.edition == 2 and names.earlier_name(trial.request) for trial in begun
+        ):
+            trials = begun
     for trial in trials:
         trial.request.config.job.name = names.name(trial.point, trial.seed, trial.request)
     return Sweep(folder, trials, options.keep_checkpoints)

@@ -25,7 +25,7 @@ def auto_ending(source: DataSource, tokenizer: str | Path, seq_len: int) -> str:
     from torchtitan_diloco.data.preparing.tokenizer import tokenizer_sha256  # slow: imports Arrow
 
     bos = "tokenizer" if source.bos == "auto" else source.bos  # both prepare the same corpus
-    options = [Path(source.prepare_from).name, source.text_key, source.format, bos]
+    options = [Path(source.prepare_from).name, source.text_key, source.format or "auto", bos]
     record = json.dumps([tokenizer_sha256(resolve(tokenizer)), seq_len, *options])
     return f".auto-{hashlib.sha256(record.encode()).hexdigest()[:8]}"
 
@@ -52,3 +52,14 @@ def rename_corpora(config: RunConfig, written: dict[str, str]) -> None:
                     sources[i] = replace(source, path=AUTO_ENDING.sub(ending, source.path))
                     if source.path in written:
                         written[sources[i].path] = AUTO_ENDING.sub(ending, written[source.path])
+            if source.format == "auto" and _has_whole_code(sources[i].path):
+                # Likewise for a run that cuts its code at blank lines.
+                sources[i] = replace(source, path=f"{sources[i].path.rstrip('/')}.cut")
+
+
+def _has_whole_code(path: str) -> bool:
+    from torchtitan_diloco.data.manifest import load_manifest  # that package imports this one
+
+    with suppress(UserError):
+        return load_manifest(path).input_format == "whole-code"
+    return False

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS
 from torchtitan_diloco.config.schema.fields import declared, get, keys, put
 from torchtitan_diloco.config.schema.markers import Kept, PerIsland
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
@@ -20,6 +21,8 @@ from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
 from torchtitan_diloco.titan.version import V04
 
 SOURCES = "data.sources"
+BEGAN_UNWEIGHTED = f"{SOURCES}.began_unweighted"
+"""Stored with a run's defaults: whether it has had several sources, and no weights for them."""
 AUTO_KEYS = ("data.held_out_from", "island.buffers", "model.flavor_version", "training.chat_encoding")
 """The keys for which "auto" means the same as leaving them out."""
 
@@ -74,13 +77,11 @@ def _hub_merges(config: RunConfig) -> bool:
     return _merges(config) and config.transport.traits.uses_hub
 
 
-def _can_keep_pace(config: RunConfig) -> bool:
+def can_keep_pace(config: RunConfig) -> bool:
+    """Return whether the method, the transport and the island's settings allow ``semi_sync.keep_pace``."""
     is_built_in = config.transport.kind in SHIPPED[TRANSPORT]  # a plug-in need not have `fastest_peer`
     has_transport = is_built_in and (_hub_merges(config) or commits_among_peers(config))
-    # In a run that counts steps, a small and fast island would end it after a fraction of its tokens.
-    has_budget = bool(config.training.tokens or config.training.cooldown_tokens)
-    may_skip_steps = config.semi_sync.apply == "rebase" and config.island.own_sync_every is None
-    return has_transport and has_budget and may_skip_steps
+    return has_transport and config.semi_sync.apply == "rebase" and config.island.own_sync_every is None
 
 
 def _has_outer_sgd(config: RunConfig) -> bool:
@@ -174,6 +175,11 @@ TABLE = (
     ),
     Defaults("With SGD as the outer optimizer", _has_outer_sgd, {"semi_sync.outer.momentum": 0.5}),
     Defaults(
+        "With AdamW as the outer optimizer",
+        lambda c: c.semi_sync.outer.name == "adamw",
+        {"semi_sync.outer.lr": 0.01},
+    ),
+    Defaults(
         "`diloco` and `decoupled` with Nesterov SGD and the default merge weights, without RDA",
         lambda c: allows_adaptive(c) and c.semi_sync.merge.method != "rda",
         {"semi_sync.outer.adaptive": True},
@@ -190,7 +196,8 @@ TABLE = (
     ),
     Defaults(
         'With a token budget, `apply = "rebase"` and a built-in transport, unless an island has its own sync interval',
-        _can_keep_pace,
+        # Without a budget, a small and fast island could end the run after a fraction of its tokens.
+        lambda c: (c.training.tokens or c.training.cooldown_tokens) and can_keep_pace(c),
         {"semi_sync.keep_pace": True},
     ),
     Defaults(
@@ -314,9 +321,10 @@ def fill(
         for key, value in row.values.items():
             if not (key in KEPT_KEYS and key in stored):
                 apply(key, max(map(value.of, islands)) if isinstance(value, Derived) else value)
+    source = DataSource(path="", weight=BY_TOKENS)
     for name in KEPT_IN_SOURCES:
         key = f"{SOURCES}.{name}"
-        values[key] = stored.get(key, getattr(DataSource(path=""), name))
+        values[key] = stored.get(key, getattr(source, name))
     return values
 
 

@@ -95,7 +95,8 @@ it joins. So a later release cannot change a run's mathematics or its data, or d
 All other defaults, such as the timeouts and those of `[semi_sync.guard]`, follow the installed release. `validate --all`
 shows where a run's default differs from the release's.
 
-- A [branch](../guides/long-runs.md#anneal-in-a-branch) inherits the defaults of its origin's model, inner optimizer, data and sync interval.
+- A [branch](../guides/long-runs.md#anneal-in-a-branch) inherits the defaults of its origin's model, inner optimizer,
+  data and sync interval.
 - A stored default lapses if an edit rules it out, as `semi_sync.outer.adaptive` does if you choose a method without it.
 
 The defaults in the table depend on other settings. The last row that applies counts.

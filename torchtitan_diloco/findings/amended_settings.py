@@ -11,6 +11,7 @@ from typing import Any
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
@@ -65,8 +66,9 @@ class Amended:
         config = deepcopy(self.config)
         values = self.in_effect()
         config.training.tokens = config.training.tokens and values[TOKENS]
-        for source, weight in zip(config.data.sources, values[WEIGHTS], strict=True):
-            source.weight = weight
+        if values[WEIGHTS] != estimated_weights(config):
+            for source, weight in zip(config.data.sources, values[WEIGHTS], strict=True):
+                source.weight = weight
         return config
 
     def findings(self, before: RunConfig | None, file: Path) -> Iterator[Finding]:
@@ -130,9 +132,7 @@ class Amended:
 
 
 def _in_file(config: RunConfig) -> dict[str, Any]:
-    return {key: get(config, key) for key in _KEYS} | {
-        WEIGHTS: [source.weight for source in config.data.sources]
-    }
+    return {key: get(config, key) for key in _KEYS} | {WEIGHTS: estimated_weights(config)}
 
 
 def _is_same(one: Any, other: Any) -> bool:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.data.divided.index import Division, is_divided, load_division
+from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.data_assignment import compact
 from torchtitan_diloco.planning.epochs import training_tokens
@@ -89,7 +90,7 @@ def propose(scenario: Scenario, plan: Estimate, queued: Sequence[float] = ()) ->
     is_alike = config.data.shared and len({len(view.data.sources) for view in views}) == 1
     if len(views) < 2 or not (is_alike and config.semi_sync.traits.shared_anchor):
         return []
-    weights = [shares_of(dict(enumerate(one.weight for one in view.data.sources))) for view in views]
+    weights = [shares_of(dict(enumerate(estimated_weights(view)))) for view in views]
     proposals = []
     for number, tables in enumerate(zip(*(view.data.sources for view in views), strict=True)):
         reads = [count * weight[number] for count, weight in zip(tokens, weights, strict=True)]

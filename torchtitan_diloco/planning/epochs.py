@@ -9,7 +9,7 @@ from pathlib import Path
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.data.divided.index import is_divided, load_division, typical_part
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, known_weights, stored_sequences
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.data_assignment import expand
 from torchtitan_diloco.planning.batches import estimated_shares
@@ -28,13 +28,13 @@ class SourceUse:
     """A run's use of one source.
 
     Attributes:
-        share: Of all tokens that the islands read.
+        share: Of all tokens that the islands read; None if the weights follow sizes that are not known here.
         tokens: The size of the part that is trained on; None if the corpus is not on this machine.
-        epochs: Those of its most often read shards; None without ``tokens``.
+        epochs: Those of its most often read shards; None without ``share`` or ``tokens``.
     """
 
     path: str
-    share: float
+    share: float | None
     tokens: int | None
     epochs: float | None
 
@@ -69,17 +69,19 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
         names = source_names(view.data.paths)
         if config.data.shared and len(names) == len(first) and set(names) != set(first):
             names = first  # the same corpora under other names
-        shares = shares_of({number: source.weight for number, source in enumerate(sources)})
+        shares = shares_of(dict(enumerate(estimated_weights(view))))
         for number, source in enumerate(sources):
             if source.path not in sizes:
                 sizes[source.path] = training_tokens(source.path, view)
             corpus = _find(corpora[names[number]], source.path, sizes[source.path])
             corpus.reads.append((shares[number] * tokens, _shards(source, view.data.shards)))
+    found = [each for namesakes in corpora.values() for each in namesakes]
+    if any(known_weights(view) is None for view, _ in views):
+        return [SourceUse(each.path, None, each.tokens, None) for each in found]
     total = sum(tokens for _, tokens in views) or 1
     return [
         SourceUse(each.path, sum(read for read, _ in each.reads) / total, each.tokens, _epochs(each, config))
-        for namesakes in corpora.values()
-        for each in namesakes
+        for each in found
     ]
 
 
@@ -127,23 +129,8 @@ def training_tokens(path: str, config: RunConfig) -> int | None:
     from torchtitan_diloco.data.reading.held_out import held_out_count
 
     seq_len = config.training.seq_len
-    sequences = _sequences(path, seq_len)
+    sequences = stored_sequences(path, seq_len)
     return max(0, sequences - held_out_count(sequences, config.data.held_out)) * seq_len or None
-
-
-def _sequences(path: str, seq_len: int) -> int:
-    from torchtitan_diloco.data.manifest import load_manifest
-    from torchtitan_diloco.data.tokens.listing import is_token_source
-    from torchtitan_diloco.data.tokens.reader import window_count
-    from torchtitan_diloco.data.tokens.source import described_files
-
-    if is_token_source(path):
-        return window_count(sum(file.tokens for file in described_files(path)), seq_len)
-    with suppress(UserError):
-        if is_divided(path):
-            return load_division(path).scaled(_sequences(typical_part(path), seq_len))
-        return load_manifest(path).counts.tokens // seq_len
-    return 0
 
 
 def estimated_island_tokens(config: RunConfig, file: Path | None) -> dict[int, float]:
@@ -183,6 +170,9 @@ def _batch_tokens(view: RunConfig, file: Path | None) -> int:
 
 def source_lines(uses: Sequence[SourceUse]) -> Iterator[str]:
     for each in uses:
+        if each.share is None:
+            yield f"Source {each.path}: its share follows the sizes of the sources, which are not all known here"
+            continue
         size = (
             "its size is not known here"
             if each.epochs is None
@@ -199,11 +189,8 @@ def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[Finding]:
         return
     more = f" and {len(named) - _NAMED} more sources" if len(named) > _NAMED else ""
     remedy = "shorten the run or add data"
-    if sum(each.share > 0 for each in uses) > 1:
-        remedy = (
-            "weights do not follow the sizes of the sources, so lower the weight, or give the files of one corpus as "
-            "one source (a folder or a pattern)"
-        )
+    if any(each.share and (each.epochs or 0) <= MOST_EPOCHS for each in uses):
+        remedy = "lower the weight, or remove all weights to weigh the sources by their tokens"
     yield (
         Finding(
             f"data.sources: the run repeats {', '.join(named[:_NAMED])}{more}, and data loses its value after about "

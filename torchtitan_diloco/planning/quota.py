@@ -16,6 +16,7 @@ from torchtitan_diloco.data.divided.index import (
     load_division,
     typical_part,
 )
+from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.data_assignment import expand
 from torchtitan_diloco.planning import resources
@@ -105,10 +106,11 @@ def _folder_of(path: str, written: Mapping[str, str], site: Site) -> Folder | No
 
 
 def _corpora(config: RunConfig, tokens: float) -> Bytes:
-    total = sum(source.weight for source in config.data.sources) or 1
+    weights = estimated_weights(config)
+    total = sum(weights) or 1
     return {
-        one.path: corpus_bytes(config, one.path, one.share or EVERYTHING, tokens * one.weight / total)
-        for one in config.data.sources
+        one.path: corpus_bytes(config, one.path, one.share or EVERYTHING, tokens * weight / total)
+        for one, weight in zip(config.data.sources, weights, strict=True)
     }
 
 

@@ -4,16 +4,19 @@ import hashlib
 import re
 import shutil
 from collections.abc import Callable, Iterable, Mapping
+from copy import deepcopy
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
+from torchtitan_diloco.config.defaults import can_keep_pace
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.parsing.islands import for_island
-from torchtitan_diloco.config.schema.fields import get, keys, options
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS
+from torchtitan_diloco.config.schema.fields import get, keys, options, put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITION
 from torchtitan_diloco.durable import write_whole
@@ -28,7 +31,7 @@ from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.outer.plugin_options import is_option
-from torchtitan_diloco.store.migrations.sweep_runs import settings_before_1_0
+from torchtitan_diloco.store.migrations.sweep_runs import edition_2, settings_before_1_0
 from torchtitan_diloco.sweep.grid import FOLDER_KEYS, Point
 
 OUTCOME = "outcome.json"
@@ -124,8 +127,26 @@ def _earlier_digest(request: Request) -> str:
     for source in request.config.data.sources:
         changed = [f.name for f in fields(source) if f.name == "bos" or getattr(source, f.name) != f.default]
         sources.append({name: shown(getattr(source, name)) for name in changed})
-    settings = settings_before_1_0(_changed_settings(request), sources, defaulted, request.config.job.edition)
+    config = request.config
+    settings = settings_before_1_0(
+        _changed_settings(request), sources, defaulted, config.job.edition, config.semi_sync.sync_every
+    )
     return _digest(settings, request)
+
+
+def as_edition_2(trial: Trial) -> Trial:
+    """Return the trial with the defaults that 0.9.0 gave a file with ``job.edition = 2``."""
+    config = deepcopy(trial.request.config)
+    sync = config.semi_sync
+    earlier = edition_2(
+        is_adaptive=sync.outer.adaptive, is_gossip=sync.traits.gossip, keeps_pace=can_keep_pace(config)
+    )
+    for key in earlier.keys() & trial.request.defaulted:
+        put(config, key, earlier[key])
+    for source in config.data.sources:
+        source.weight = 1.0 if source.weight == BY_TOKENS else source.weight
+        source.format = source.format or "auto"
+    return replace(trial, request=replace(trial.request, config=config))
 
 
 def shared_state(config: RunConfig, islands: Iterable[int]) -> list[str]:

@@ -107,7 +107,12 @@ def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
     sources = {}
     if isinstance(feed := setup.feed, CorpusDataLoader):
         order = _order_of(feed)
-        sources = {one.name: {**order.sources[one.name], "weight": one.weight} for one in feed.sources}
+        for source, table in zip(feed.sources, feed.tables, strict=True):
+            sources[source.name] = {
+                **order.sources[source.name],
+                "weight": source.weight,
+                "setting": table.weight,
+            }
     return BranchSettings(setup.config, _own_lr(checkpoints), sources)
 
 

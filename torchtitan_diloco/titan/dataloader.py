@@ -21,6 +21,7 @@ from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.read_ahead import ReadAhead
 from torchtitan_diloco.data.reading.run_sources import Placement
 from torchtitan_diloco.data.reading.samples import reopen, require_embeddings
+from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
 from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.errors import UserError
@@ -101,8 +102,10 @@ class CorpusDataLoader(BaseDataLoader):
             )
         self._config = config
         self.samples: list[Samples] = []
+        sizes = []
         for source in config.sources:
             whole = reopen(source, folder, seq_len, config.known)
+            sizes.append(len(whole))
             require_embeddings(
                 whole, source.path, size=config.model_vocab_size, written=config.vocab_size_is_written
             )
@@ -110,7 +113,10 @@ class CorpusDataLoader(BaseDataLoader):
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
-        self.sources = [_cut(s, o, config) for s, o in zip(config.sources, self.samples, strict=True)]
+        self.tables = config.sources
+        """The file's table for each of ``sources``."""
+        weighted = zip(config.sources, self.samples, weights_of(config.sources, sizes), strict=True)
+        self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
         _check_names(config.sources, self.sources)
         self._first, self._count = dp_rank * local_batch_size, local_batch_size
         self.walk = Walk(self.sources, self.batch_size, phase=config.island_id)
@@ -232,14 +238,14 @@ def as_batch(sequences: Sequences) -> tuple[dict[str, torch.Tensor], torch.Tenso
     return {"input": inputs, "positions": positions}, labels
 
 
-def _cut(source: DataSource, samples: Samples, config: CorpusDataLoader.Config) -> Source:
+def _cut(source: DataSource, samples: Samples, weight: float, config: CorpusDataLoader.Config) -> Source:
     try:
         cut = Source.cut(
             samples.digest,
             len(samples),
             shards=SHARDS if source.share else config.shards,
             seed=config.seed,
-            weight=source.weight,
+            weight=weight,
             present=source.present,
         )
     except ValueError as error:

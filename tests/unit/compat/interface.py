@@ -92,7 +92,8 @@ def settings(table: type, prefix: str = "") -> dict[str, Any]:
 
 
 def _accepted(kind: Kind) -> list[str]:
-    forms = [f"[{form}]" for form in _accepted(kind.item)] if kind.item else kind.choices or [kind.base]
+    forms = [f"[{form}]" for form in _accepted(kind.item)] if kind.item else [*kind.choices]
+    forms += [kind.base] * (kind.base not in ("list", "choice"))
     return [*forms, *["none"] * kind.optional]
 
 

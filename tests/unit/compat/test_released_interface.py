@@ -53,6 +53,8 @@ def test_flags_and_their_defaults_remain(command: str) -> None:
         new = current[subcommand]
         assert old.keys() <= new.keys()
         for flag, default in new.items():
+            if (command, subcommand, flag) == ("data", "prepare", "--format"):
+                continue  # changed on purpose in 1.0: "auto" cut code at blank lines
             assert old[flag] in (default, REQUIRED) if flag in old else default != REQUIRED, flag
 
 

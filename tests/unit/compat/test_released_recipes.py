@@ -72,7 +72,9 @@ def changes(file: Path, *, has_begun: bool) -> list[str]:
     """List the keys in which today's recipe differs from a release's ``file``."""
     defaults = begun_with(file)
     now = compared(init.RECIPES / file.name, defaults if has_begun else None)
-    return [key for key in differences(compared(file, defaults), now, ()) if not key.endswith(".bos")]
+    changed = differences(compared(file, defaults), now, ())
+    # The recipes' texts are not code, so the default of format does not affect them.
+    return [key for key in changed if not key.endswith((".bos", ".format"))]
 
 
 @pytest.mark.usefixtures("tokenizers_by_path")

@@ -16,6 +16,10 @@ DIGESTS = {
     "--job.edition 2": "01db28186569",
     "--job.edition 2 --transport.kind gloo": "20f4f95d1d8a",
     "--job.edition 2 --semi_sync.method decoupled": "900f6d815efa",
+    "--job.edition 2 --semi_sync.merge.method rda --semi_sync.sync_every 20": "4b420fc7dd08",
+    "--job.edition 2 --semi_sync.sync_every 100": "0a4f39ce56a6",
+    "--job.edition 2 --transport.kind gloo --semi_sync.method gossip --semi_sync.fragments 1 --semi_sync.overlap 0 "
+    "--semi_sync.codec.wire fp32 --semi_sync.codec.error_feedback false": "59116efaa59c",
 }
 """Flags -> the digest that 0.9.0 gives the run of seed 1."""
 
@@ -34,3 +38,4 @@ def test_a_sweep_keeps_its_runs_and_gives_new_ones_the_same_defaults(
     first, second = plan()
     assert first.folder == stored
     assert second.request.config.job.edition == (2 if "edition" in flags else 1)
+    assert second.request.config.island.rewarm_steps is None

@@ -97,7 +97,7 @@ def test_a_run_keeps_the_default_of_each_key_that_islands_share_an_update_or_the
 
 def test_earlier_runs_have_a_value_for_each_kept_key():
     """A new kept key needs the value that describes the runs from before it, in store/migrations."""
-    assert load().defaults.values.keys() == defaults_of({}, {}).keys()
+    assert load().defaults.values.keys() - {defaults.BEGAN_UNWEIGHTED} == defaults_of({}, {}).keys()
 
 
 def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
@@ -116,6 +116,7 @@ def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
         ("--semi_sync.merge.method rda", "semi_sync.outer.momentum", 0.5),
         ("--semi_sync.method gossip", "semi_sync.outer.momentum", 0.5),
         ("--semi_sync.outer.name adamw", "semi_sync.outer.momentum", 0.9),
+        ("--semi_sync.outer.name adamw", "semi_sync.outer.lr", 0.01),
         ("--training.steps 1000", "semi_sync.keep_pace", False),
         ("--training.tokens 1B", "semi_sync.keep_pace", True),
         ("", "island.rewarm_steps", 20),

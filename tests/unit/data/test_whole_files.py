@@ -71,7 +71,7 @@ def test_an_option_that_cannot_take_effect_is_refused(key, value):
     open_samples(source(), BUNDLED, 16)  # the defaults accept any corpus
     with pytest.raises(UserError, match=f"data.sources.{key}: the corpus") as caught:
         open_samples(source(**{key: value}), BUNDLED, 16)
-    assert f'set {key} = "{getattr(earlier, key)}"' in str(caught.value)
+    assert f'set {key} = "{getattr(earlier, key) or "none"}"' in str(caught.value)
     with pytest.raises(UserError, match="give another folder"):
         prepare(["book.md"], BUNDLED, 16, "corpus", **{key.replace("format", "input_format"): value})
     Path("run.toml").write_text(f'data.sources = [{{path = "corpus", {key} = "{value}"}}]')

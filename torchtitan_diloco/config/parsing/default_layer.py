@@ -5,9 +5,10 @@ from dataclasses import replace
 from typing import Any
 
 from torchtitan_diloco.config import defaults
-from torchtitan_diloco.config.defaults import AUTO_KEYS, KEPT_IN_SOURCES, SOURCES
+from torchtitan_diloco.config.defaults import AUTO_KEYS, BEGAN_UNWEIGHTED, KEPT_IN_SOURCES, SOURCES
 from torchtitan_diloco.config.parsing.expansion import expand_paths
 from torchtitan_diloco.config.parsing.layers import Layer, combine
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS
 from torchtitan_diloco.config.schema.fields import get, keys, put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
@@ -23,6 +24,17 @@ EDITION = "job.edition"
 _MODEL_ONLY = "checkpoint.last_save_model_only"
 
 Values = dict[str, Any]
+
+
+def _is_mixture(layer: Layer) -> bool:
+    return sum(bool(source.weight) for source in layer.values.get(SOURCES, [])) > 1
+
+
+def _has_weights(layer: Layer) -> bool:
+    """Return whether the user has given any of the layer's sources a number above 0 as its weight."""
+    sources = enumerate(layer.values.get(SOURCES, []))
+    written = (source.weight for i, source in sources if f"{SOURCES}[{i}].weight" in layer.where)
+    return any(weight not in (0, BY_TOKENS) for weight in written)
 
 
 class DefaultLayer:
@@ -70,6 +82,7 @@ class DefaultLayer:
         for key in (values.keys() & keys().keys()) - self._of_base:
             if values[key] != get(lowest, key) or origins[key] != DEFAULT:
                 self._base.put(key, values[key], origins[key])
+        values[BEGAN_UNWEIGHTED] = stored.values.get(BEGAN_UNWEIGHTED) or self._has_only_unweighted_mixtures()
         self._complete_sources(values, origins)
         self._note_unused_edition(of_edition, stored.values)
         # For these keys, "auto" means the value that the run has, even if the file has set it so far.
@@ -144,11 +157,18 @@ class DefaultLayer:
             stored = {key: value for key, value in stored.items() if key not in lapsed}
         return today
 
+    def _has_only_unweighted_mixtures(self) -> bool:
+        mixtures = list(filter(_is_mixture, self._given_layers))
+        return bool(mixtures) and not any(map(_has_weights, mixtures))
+
     def _complete_sources(self, values: Values, origins: dict[str, str]) -> None:
         for layer in self._given_layers:
             sources = layer.values.get(SOURCES, [])
+            # A missing weight is 1 beside a written one, unless that was added to a run without weights.
+            is_unweighted = _is_mixture(layer) and (values[BEGAN_UNWEIGHTED] or not _has_weights(layer))
+            names = [name for name in KEPT_IN_SOURCES if name != "weight" or is_unweighted]
             for i in range(len(sources)):
-                for name in KEPT_IN_SOURCES:
+                for name in names:
                     key, default = f"{SOURCES}[{i}].{name}", f"{SOURCES}.{name}"
                     if key not in layer.where and getattr(sources[i], name) != values[default]:
                         sources[i] = replace(sources[i], **{name: values[default]})

@@ -65,6 +65,8 @@ def check_value(kind: Kind, value: Any) -> Any:
             if not math.isfinite(value):
                 raise WrongValue(f"must be a finite number, got {value}")
             return value
+        if value in kind.choices:
+            return value
     elif kind.base == "int":
         if kind.exponent and isinstance(value, str) and (found := _SUFFIXED.fullmatch(value)):
             count = Decimal(found[1]) * 1000 ** ("KMBT".index(found[2].upper()) + 1)

@@ -2,7 +2,7 @@
 slurm."""
 
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.config.schema.gossip import GossipConfig
@@ -40,6 +40,7 @@ from torchtitan_diloco.config.schema.ranges import (
     SHARD_RANGES,
     SHELL_LINES,
     SLURM_TIME,
+    SOURCE_WEIGHT,
     URLS,
     between,
     registered,
@@ -52,6 +53,7 @@ InputFormat = Literal[
     "auto", "file", "text", "lines", "jsonl", "json", "csv", "tsv", "tsv-unquoted", "parquet", "arrow"
 ]
 Bos = Literal["auto", "always", "tokenizer"]
+BY_TOKENS: Final = "tokens"
 
 
 @dataclass(kw_only=True, slots=True)
@@ -62,16 +64,18 @@ class DataSource:
     """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or Megatron, datatrove or OLMo token files: one file,
     a folder or a glob pattern (docs/guides/data.md#use-tokenized-files). With `prepare_from`, an ending such as
     ".auto-00000000" follows the tokenizer, `training.seq_len` and this table, so that a change gets its own corpus."""
-    weight: Annotated[float, AT_LEAST_0, KEPT] = 1.0
-    """Share of the samples, relative to the other sources, whatever their sizes; 0 disables the source."""
+    weight: Annotated[Literal["tokens"] | float, SOURCE_WEIGHT, KEPT] = 1.0
+    """Share of the samples, relative to the other sources; 0 disables the source. If no source has a weight above 0, the
+    default is "tokens": the source's size, divided by the mean size of such sources."""
     prepare_from: str = ""
     """Text, JSONL or Parquet file, Hugging Face datasets folder or "bundled:kjv", prepared into `path` on first use; "" =
     `path` must exist."""
     text_key: Annotated[str, KEPT] = "text"
     """The JSON key or table column of `prepare_from` that holds the text."""
-    format: Annotated[InputFormat, KEPT] = "auto"
+    format: Annotated[InputFormat | None, KEPT] = None
     """Format of `prepare_from` (docs/reference/data.md#corpus-inputs). With "file", each text file is one document. "auto"
-    detects the format, and ends a text's documents at blank lines."""
+    detects the format, and ends a text's documents at blank lines; absent = likewise, but a file of code or Markdown is one
+    document."""
     bos: Annotated[Bos, KEPT] = "auto"
     """Whether the documents of `prepare_from` begin with the BOS token that the tokenizer names "always", or only if the
     "tokenizer" adds it to a prompt too. With "tokenizer", an export keeps the original tokenizer. "auto" prepares a

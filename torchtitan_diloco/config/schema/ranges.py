@@ -131,6 +131,7 @@ FUNCTION_NAMES = Range(
 )
 TOKEN_COUNT = Range(lambda v: 1 <= v <= 10**15, "from 1 to 1e15")
 PIPELINE_SCHEDULE = Range(is_schedule, f"one of {', '.join(PIPELINE_SCHEDULES)}", PIPELINE_SCHEDULES)
+SOURCE_WEIGHT = Range(lambda v: isinstance(v, str) or v >= 0, "at least 0")
 GATEWAYS = Range(lambda v: isinstance(v, str) or v >= 1, "at least 1")
 ONE_INTERFACE = Range(
     lambda v: v[:1] not in ("^", "=", "!") and "," not in v,

@@ -48,7 +48,7 @@ def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
 
 def _options_without_input(config: RunConfig) -> Iterator[Broken]:
     # A run folder's config.toml spells out the defaults that its run began with.
-    defaults = {"text_key": ("text",), "format": ("auto",), "bos": ("auto", "always")}
+    defaults = {"text_key": ("text",), "format": (None, "auto"), "bos": ("auto", "always")}
     for i, source in enumerate(config.data.sources):
         for name, accepted in defaults.items():
             if not source.prepare_from and getattr(source, name) not in accepted:

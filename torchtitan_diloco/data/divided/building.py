@@ -32,8 +32,9 @@ from torchtitan_diloco.data.divided.parts import (
     token_entries,
 )
 from torchtitan_diloco.data.manifest import FILE_NAME, Counts, FileRecord
-from torchtitan_diloco.data.preparing.formats import format_suffix
+from torchtitan_diloco.data.preparing.formats import Format, format_suffix
 from torchtitan_diloco.data.preparing.inputs import METADATA, is_dataset_name
+from torchtitan_diloco.data.preparing.prepare import default_format
 from torchtitan_diloco.data.preparing.sources import Sources
 from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import (
@@ -158,6 +159,14 @@ def _store(division: Division, output: Path) -> Division:
     if not is_divided(output) or load_division(output, _OUTPUT) != division:
         raise UserError(f"{_OUTPUT}: {output} holds something else; give another folder")
     return division
+
+
+def default_format_of_parts(output: Path) -> Format:
+    """Return the one format of all parts, if the user names none. It follows the parts that exist. Raises UserError."""
+    division = load_division(output, _OUTPUT)
+    folders = [part_folder(output, number) for number in range(len(division.parts))]
+    first = next(filter(os.path.exists, folders), folders[0])
+    return default_format(first, (Path(file.name) for part in division.parts for file in part))
 
 
 def prepare_share(inputs: Sequence[str], output: Path, share: str, tokenize: Tokenize) -> list[Path]:

@@ -10,13 +10,21 @@ import zlib
 from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import BinaryIO, Literal, cast
 
 import pyarrow as pa
 
 from torchtitan_diloco.config.schema.diloco import InputFormat
 
-Format = InputFormat
+Format = InputFormat | Literal["whole-code"]
+"""With "whole-code", which users get by naming no format, files of code and Markdown are "file" and the others "auto"."""
+
+_CODE_SUFFIX = re.compile(
+    r"\.(md|markdown|mdx|rst|adoc|org|tex|bib|typ|qmd|rmd|ipynb|html|htm|xml|css|scss|less|vue|svelte|py|pyi|pyx|c|h|cc|"
+    r"cpp|cxx|hh|hpp|hxx|cu|cuh|hip|cl|f|f77|f90|f95|f03|f08|for|rs|go|zig|java|kt|kts|scala|groovy|clj|cs|fs|vb|swift|"
+    r"m|mm|dart|js|mjs|cjs|jsx|ts|tsx|php|rb|pl|pm|lua|r|jl|hs|ml|mli|ex|exs|erl|el|lisp|scm|lean|v|sv|vhd|vhdl|s|asm|"
+    r"sol|sql|proto|sh|bash|zsh|ps1|bat|tcl|cmake|mk|gradle|tf|nix|toml|yaml|yml|ini|cfg|diff|patch)"
+)
 
 HEAD_BYTES = 1 << 16
 JSONL_SUFFIXES = (".jsonl", ".ndjson", ".json")
@@ -91,6 +99,11 @@ def format_suffix(path: Path) -> str:
     return inner.suffix.lower()
 
 
+def is_code(path: Path) -> bool:
+    """Return whether a file's name marks it as code or markup, in which a blank line ends nothing."""
+    return bool(_CODE_SUFFIX.fullmatch(format_suffix(path)))
+
+
 def is_binary_file(path: Path) -> bool:
     """Return whether a file holds neither text nor a table. An unreadable one is left for its reader to report."""
     try:
@@ -110,6 +123,8 @@ def detect_format(head: bytes, path: Path, text_key: str, requested: Format = "a
     Raises BadInput if the format is unsupported or ambiguous.
     """
     suffix = format_suffix(path)
+    if requested == "whole-code":
+        requested = "file" if is_code(path) else "auto"
     for magic, problem in _UNSUPPORTED.items():
         if re.match(magic, head, re.DOTALL):
             raise BadInput(1, problem)

@@ -8,16 +8,16 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import BrokenExecutor
-from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import get_args
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.config.corpus_names import WITHOUT_BOS
-from torchtitan_diloco.config.schema.diloco import Bos
+from torchtitan_diloco.config.schema.diloco import Bos, InputFormat
 from torchtitan_diloco.data.atomic import appearing_folder, exclusive, publish, remove_leftovers
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.manifest import (
@@ -38,7 +38,7 @@ from torchtitan_diloco.data.preparing.assembly import Assembly, claim_output
 from torchtitan_diloco.data.preparing.bad_rows import BadRows
 from torchtitan_diloco.data.preparing.chunks import CHUNK_BYTES, Chunk, cut, workers_for
 from torchtitan_diloco.data.preparing.compatibility import Settings, check_fits, check_same_source
-from torchtitan_diloco.data.preparing.formats import Format
+from torchtitan_diloco.data.preparing.formats import Format, is_code
 from torchtitan_diloco.data.preparing.inputs import is_saved_dataset, skipped_note
 from torchtitan_diloco.data.preparing.packing import Packer, Tokens
 from torchtitan_diloco.data.preparing.parts import Parts, Recipe, identity
@@ -54,6 +54,10 @@ from torchtitan_diloco.errors import Absent, UserError, os_reason
 logger = logging.getLogger(__name__)
 
 __all__ = ["Manifest", "Progress", "Settings", "ensure_prepared", "load_manifest", "prepare", "verify"]
+
+_SETTINGS = "settings.txt"
+_WHOLE_CODE = ", with code kept whole"
+"""Ends the settings of an unfinished corpus that has the format "whole-code"."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -93,7 +97,7 @@ def prepare(
     progress: Callable[[Progress], None] | None = None,
     settings: Settings | None = None,
     jobs: int | None = None,
-    input_format: Format = "auto",
+    input_format: Format | None = None,
     report: Callable[[str], None] = logger.info,
     max_bad_rows: int = 0,
     bos: Bos = "always",
@@ -107,7 +111,7 @@ def prepare(
         seq_len: inputs per sequence; rows hold one token more (see packing).
         output: folder to make. Nothing is done if it was already made from the same files and arguments. If another
             process is making it, the call waits.
-        input_format: overrides format detection for all files.
+        input_format: overrides format detection for all files; None = see `default_format`.
         report: receives messages about detected formats and skipped records.
         max_bad_rows: malformed rows to skip and report, in all files together.
         bos: see ``data.sources.bos``.
@@ -128,16 +132,17 @@ def prepare(
         raise UserError(f"--max-bad-rows: must be at least 0, not {max_bad_rows}")
     if not 1 <= seq_len <= MAX_SEQ_LEN:
         raise UserError(f"{settings.seq_len}: must be at least 1 and at most {MAX_SEQ_LEN}, not {seq_len}")
-    if input_format not in get_args(Format):
-        raise UserError(f"--format: must be one of {', '.join(get_args(Format))}, not {input_format!r}")
+    if input_format not in (None, "whole-code", *get_args(InputFormat)):
+        raise UserError(f"--format: must be one of {', '.join(get_args(InputFormat))}, not {input_format!r}")
     if (located := locate_tokenizer(tokenizer_dir, settings.tokenizer)) != str(tokenizer_dir):
         report(f'to train with this tokenizer, set model.hf_assets_path = "{located}"')
         tokenizer_dir = located
     target = Path(output)
     _require_apart(inputs, target, settings)
     hashing = Stamp(target / "inputs", []).progress()
+    sources = Sources.find(inputs, text_key, settings.input, input_format or "auto", hashing)
     job = _Job(
-        sources=Sources.find(inputs, text_key, settings.input, input_format, hashing),
+        sources=replace(sources, input_format=input_format or default_format(target, sources.paths)),
         tokenizer_dir=str(tokenizer_dir),
         tokenizer_sha256=tokenizer_sha256(assets.resolve(tokenizer_dir), setting=settings.tokenizer),
         seq_len=seq_len,
@@ -169,6 +174,18 @@ def prepare(
     return manifest
 
 
+def default_format(target: Path, files: Iterable[Path]) -> Format:
+    """Return the format for files of which the user names none. A finished or unfinished corpus keeps its documents."""
+    if not any(map(is_code, files)):
+        return "auto"
+    with suppress(UserError):
+        return "auto" if load_manifest(target).input_format == "auto" else "whole-code"
+    with suppress(OSError):
+        unfinished = (_work_folder(target) / _SETTINGS).read_text(errors="replace")
+        return "whole-code" if unfinished.endswith(_WHOLE_CODE) else "auto"
+    return "whole-code"
+
+
 def _omits_bos(bos: Bos, tokenizer_dir: str | Path) -> bool:
     return bos != "always" and not vocabulary_of(tokenizer_dir).adds_bos
 
@@ -184,9 +201,10 @@ def _kept(target: Path) -> str:
 
 def _require_same_settings(work: Path, job: _Job) -> None:
     """Note the settings of an attempt. Raise UserError if other ones would discard what an earlier attempt has packed."""
-    file = work / "settings.txt"
+    file = work / _SETTINGS
     settings = f"sequence length {job.seq_len} and the tokenizer with hash {job.tokenizer_sha256[:12]}"
     settings += " without BOS" * job.omits_bos
+    settings += _WHOLE_CODE * (job.sources.input_format == "whole-code")
     has_packed = any(journal.stat().st_size for journal in work.glob("packed-*.jsonl"))
     if has_packed and file.exists() and (earlier := file.read_text(errors="replace")) != settings:
         raise UserError(
@@ -232,7 +250,7 @@ def ensure_prepared(
     *,
     text_key: str = "text",
     progress: Callable[[Progress], None] | None = None,
-    input_format: Format = "auto",
+    input_format: Format | None = None,
     bos: Bos = "always",
 ) -> Manifest:
     """The manifest of the corpus at `path`, which is prepared first from `prepare_from` if it is not there.
@@ -278,7 +296,7 @@ def check_options(
     tokenizer_dir: str | Path,
     *,
     text_key: str,
-    input_format: Format,
+    input_format: Format | None,
     bos: Bos,
 ) -> None:
     """Raise UserError if a source with ``prepare_from`` asks for other options than its corpus was made with."""
@@ -286,7 +304,8 @@ def check_options(
     has_bos = manifest.tokenizer.bos_id is not None
     differs = {
         ("text_key", "text"): text_key not in ("text", manifest.text_key),
-        ("format", "auto"): input_format not in ("auto", manifest.input_format),
+        ("format", "none" if manifest.input_format == "whole-code" else "auto"): input_format
+        not in (None, "auto", manifest.input_format),
         ("bos", "always"): bos == "tokenizer" and _omits_bos(bos, tokenizer_dir) and has_bos,
     }
     for key, default in filter(differs.get, differs):
@@ -330,9 +349,13 @@ def _existing(target: Path, job: _Job) -> Manifest:
             "remove it or give another folder"
         )
     if found.input_format != job.sources.input_format:
+        how = (
+            "without --format"
+            if found.input_format == "whole-code"
+            else f"with --format {found.input_format}"
+        )
         raise UserError(
-            f"{job.settings.output}: {target} was prepared with --format {found.input_format}; "
-            "remove it or give another folder"
+            f"{job.settings.output}: {target} was prepared {how}; remove it or give another folder"
         )
     vocabulary = vocabulary_of(job.tokenizer_dir)
     is_optional = vocabulary.bos_id is not None and not vocabulary.adds_bos
@@ -440,7 +463,7 @@ def _fill(folder: Path, job: _Job, chunks: Sequence[Chunk], work: Path) -> Manif
         )
     if packer.documents == len(job.sources.paths) and all(name.startswith("text") for name in formats):
         job.report("each file is one document; for one document per line, give --format lines")
-    elif job.sources.input_format == "auto" and "text" in formats:
+    elif job.sources.input_format != "text" and "text" in formats:
         job.report("each blank line has ended a document; to keep each file whole, give --format file")
     files = [folder / name for name in writer.close()]
     hashes = FileProgress().map(sha256_file, files, lambda file: [file])

@@ -14,6 +14,7 @@ from torchtitan_diloco.data.reading.carry_over import SampleOrder, carry_over, d
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.data.reading.run_sources import held_out_placement, retired_sources
 from torchtitan_diloco.data.reading.samples import is_verified, reopen
+from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_present
 from torchtitan_diloco.errors import Finding, UserError
@@ -96,7 +97,7 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
     sources = {}
     placement = held_out_placement(config)
     retired = retired_sources(config)
-    for source in config.data.sources:
+    for source, weight in zip(config.data.sources, estimated_weights(config), strict=True):
         with suppress(UserError, OSError):
             if source.path in retired or is_verified(source.path):
                 whole = reopen(
@@ -106,6 +107,6 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
                     retired,
                 )
                 samples = split(whole, config.data.held_out, placement)[0]
-                entry = described(source.path, len(samples)) | {"weight": source.weight}
+                entry = described(source.path, len(samples)) | {"weight": weight, "setting": source.weight}
                 sources[samples.digest[:NAME_LENGTH]] = entry
     return sources

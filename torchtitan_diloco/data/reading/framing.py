@@ -17,6 +17,7 @@ from torchtitan_diloco.data.divided.index import typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.data.reading.mixture import shares_of
+from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.tokens.formats import TokenFile, listed_documents
 from torchtitan_diloco.data.tokens.listing import reads_token_files
 from torchtitan_diloco.data.tokens.reader import MappedFile, TokenCorpus
@@ -109,7 +110,7 @@ def trains_with_bos(config: RunConfig) -> bool | None:
     is_unknown = any(source.weight and number not in found for number, source in enumerate(sources))
     if not found or is_unknown or vocabulary_of(config.model.hf_assets_path).bos_id is None:
         return None
-    shares = shares_of({number: source.weight for number, source in enumerate(sources)})
+    shares = shares_of(dict(enumerate(estimated_weights(config))))
     return sum(shares[number] for number in found if found[number].has_bos) >= 0.5
 
 

@@ -1,10 +1,26 @@
-"""The settings whose digest named a sweep's run before 1.0."""
+"""The settings of a sweep's runs before 1.0, whose digest named them."""
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 _SOURCES = "data.sources"
 _ADAPTIVE = ("semi_sync.outer.lr", "semi_sync.outer.momentum")
 """Without an edition, these were the only defaults that followed from other settings."""
+_SYNC_EVERY = "semi_sync.sync_every"
+_TIMEOUTS = (
+    "transport.exchange_timeout_s",
+    "lighthouse.heartbeat_timeout_s",
+    "lighthouse.patience_s",
+    "hub.heartbeat_timeout_s",
+)
+"""In edition 2, gossip and sync had the schema's values for these."""
+
+
+def edition_2(*, is_adaptive: bool, is_gossip: bool, keeps_pace: bool) -> dict[str, Any]:
+    """Return the defaults of edition 2 that are not today's. ``keeps_pace`` is the default with a token budget."""
+    values = {_SYNC_EVERY: 100, "island.rewarm_steps": None, "semi_sync.keep_pace": keeps_pace}
+    fixed_step = {} if is_adaptive else {"semi_sync.outer.lr": 0.7, "semi_sync.outer.momentum": 0.9}
+    return values | fixed_step | ({"island.buffers": "outer_step"} if is_gossip else {})
 
 
 def settings_before_1_0(
@@ -12,6 +28,7 @@ def settings_before_1_0(
     sources: Sequence[Mapping[str, str]],
     defaulted: Collection[str],
     edition: int,
+    sync_every: int,
 ) -> dict[str, str]:
     """Convert the settings that are hashed today. All values are TOML text.
 
@@ -20,8 +37,14 @@ def settings_before_1_0(
         defaulted: The keys whose values are this package's defaults.
     """
     dropped = set(defaulted) - set(_ADAPTIVE) if edition == 1 else set()
+    dropped |= {"island.buffers"}.intersection(defaulted)
+    if settings.get("semi_sync.method") in ('"gossip"', '"sync"'):
+        dropped |= set(_TIMEOUTS).intersection(defaulted)
     found = {key: text for key, text in settings.items() if key not in dropped}
     found.pop("job.edition", None)
+    found.pop(_SYNC_EVERY, None)
+    if sync_every != 100:
+        found[_SYNC_EVERY] = str(sync_every)
     if edition == 2:
         found["job.edition"] = "2"
     if sources:
@@ -32,5 +55,7 @@ def settings_before_1_0(
 def _source(fields: Mapping[str, str]) -> str:
     has_bos = "prepare_from" in fields and fields["bos"] != '"always"'
     earlier = {**fields, "bos": '"tokenizer"'}
+    if earlier.get("format") == '"auto"':
+        del earlier["format"]
     shown = (f"{name} = {text}" for name, text in earlier.items() if name != "bos" or has_bos)
     return f"{{{', '.join(shown)}}}"

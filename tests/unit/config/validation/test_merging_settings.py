@@ -16,7 +16,7 @@ from torchtitan_diloco.cli import dispatch
         ('merge.rules = [{match = "layers", method = "iso_c"}]', 0, 'warning: semi_sync.merge: "iso_c"'),
         ("merge.dare_drop = 0.5", 0, "dare_drop: has no effect"),
         ("outer.beta2 = 0.5", 0, "beta2: has no effect"),
-        ('outer.name = "adamw"', 0, "likely to diverge"),
+        ('outer.name = "adamw"\nouter.lr = 0.7', 0, "likely to diverge"),
     ],
 )
 def test_validate_names_the_setting(text, code, message, tmp_path, capsys):

@@ -33,6 +33,8 @@ def test_validate_warns_about_high_momentum_with_a_short_interval(text, warns, t
 @pytest.mark.parametrize("mix2, lr, warns", [("none", 0.7, True), ("none", 0.5, False), ("pair", 0.7, False)])
 def test_validate_warns_about_a_high_outer_rate_without_mix2(mix2, lr, warns, tmp_path, capsys):
     file, text = tmp_path / "run.toml", f'method = "gossip"\ngossip.mix2 = "{mix2}"\nouter.lr = {lr}'
-    file.write_text(f'[model]\nname = "llama3"\n[semi_sync]\nnum_islands = 2\nouter.momentum = 0.9\n{text}')
+    file.write_text(
+        f'[model]\nname = "llama3"\n[semi_sync]\nnum_islands = 2\nsync_every = 100\nouter.momentum = 0.9\n{text}'
+    )
     assert dispatch(["validate", str(file)]) == 0
     assert ("note: semi_sync.outer.lr" in "".join(capsys.readouterr())) == warns

@@ -408,9 +408,14 @@ class Gossip(SemiSync):
             return {}, {}
         description, tensors = self.outer.snapshot()
         data = [self.data.lineage, self.data.positions]
-        own = {"data": data, "settings": self._fixed_settings(), "account": self.token_account.state()}
+        own: dict[str, Any] = {
+            "data": data,
+            "settings": self._fixed_settings(),
+            "account": self.token_account.state(),
+        }
         own |= self.rewarm.state()
-        own |= {MARK: True} if self.buffers else {}
+        if self.buffers:
+            own[MARK] = True
         return {"gossip": description, "guard": self.guard.state() | self.loss_guard.state(), **own}, tensors
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:

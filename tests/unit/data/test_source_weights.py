@@ -1,0 +1,112 @@
+"""Sources without weights are weighed by their tokens, except in a run that began with equal weights."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.helpers.divided_corpora import TOKENIZER, command, write_token_files
+from tests.helpers.documents import EOS
+from tests.helpers.token_files import write_tokens
+from torchtitan_diloco import assets
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.config.load import load_config, to_toml
+from torchtitan_diloco.data.reading.source_weights import known_weights
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.store.migrations.defaults import defaults_of
+from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+
+SEQ_LEN = 8
+RUN = f"""
+model = {{ name = "llama3", hf_assets_path = "{TOKENIZER}" }}
+training = {{ seq_len = {SEQ_LEN}, local_batch_size = 1, steps = 100 }}
+lr_scheduler.warmup_steps = 1
+data.held_out = 0
+"""
+PLAIN = 'data.sources = [{ path = "large" }, { path = "small" }]'
+
+
+@pytest.fixture(autouse=True)
+def corpora(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, sequences in (("large", 900), ("medium", 300), ("small", 100)):
+        write_tokens(Path(name, "text"), [[5, 6] * (sequences * SEQ_LEN // 2) + [EOS]])
+
+
+def load(text, *flags, **arguments):
+    Path("run.toml").write_text(RUN + text)
+    return load_config("run.toml", flags, **arguments).config
+
+
+def loader_of(config):
+    tokenizer = SimpleNamespace(tokenizer_path=str(assets.resolve(TOKENIZER)))
+    return CorpusDataLoader(
+        CorpusDataLoader.Config(sources=config.data.sources),
+        dp_world_size=1,
+        dp_rank=0,
+        tokenizer=tokenizer,
+        seq_len=SEQ_LEN,
+        local_batch_size=1,
+    )
+
+
+@pytest.mark.parametrize(
+    "written, weights",
+    [
+        ((None, None, None), [27 / 13, 9 / 13, 3 / 13]),
+        ((None, 0, None), [1.8, 0, 0.2]),  # retiring a source leaves the others in proportion
+        ((None, 3, None), [1, 3, 1]),
+        (('"tokens"', 0.5, '"tokens"'), [1.8, 0.5, 0.2]),
+        ((None, 0, 0), [1, 0, 0]),
+    ],
+)
+def test_the_loader_and_the_commands_have_the_same_weights(written, weights):
+    tables = (
+        f'[[data.sources]]\npath = "{name}"\n' + f"weight = {weight}\n" * (weight is not None)
+        for name, weight in zip(("large", "medium", "small"), written, strict=True)
+    )
+    config = load("".join(tables))
+    assert list(loader_of(config).mixture().values()) == known_weights(config) == pytest.approx(weights)
+    Path("run.toml").write_text(to_toml(config))
+    assert load_config("run.toml").config == config
+
+
+def test_validate_shows_equal_epochs_and_guesses_no_share(capsys):
+    load(PLAIN)
+    assert dispatch(["validate", "run.toml"]) == 0
+    shown = capsys.readouterr().out
+    assert "Source large: 90% of all tokens, 0.1 epochs" in shown
+    assert "Source small: 10% of all tokens, 0.1 epochs" in shown
+    load(PLAIN.replace("small", "elsewhere"))
+    assert dispatch(["validate", "run.toml"]) == 0
+    assert "Source large: its share follows the sizes of the sources" in capsys.readouterr().out
+
+
+def test_an_island_weighs_its_own_sources():
+    own = 'data.sources = [{ path = "medium" }, { path = "small" }]'
+    text = f"{PLAIN}\nislands = [{{ id = 0 }}, {{ id = 1, {own} }}]"
+    weights = [known_weights(load(text, "--island.id", island)) for island in "01"]
+    assert weights == [[1.8, 0.2], [1.5, 0.5]]
+
+
+@pytest.mark.ci
+def test_sites_with_different_shares_have_the_same_weights():
+    command("divide", "--input", write_token_files(Path("whole"), 12, 40), "--output", "web")
+    configs = [load(PLAIN.replace('"large"', f'"web", share = "{share}"')) for share in ("0-19", "20-99")]
+    first, second = (list(loader_of(config).mixture().values()) for config in configs)
+    assert first == second == known_weights(configs[0])
+    assert first[0] > 10 * first[1]
+
+
+def test_a_weight_that_is_added_later_leaves_the_others_in_proportion():
+    load(PLAIN)
+    begun = load_config("run.toml").defaults.as_begun()
+    added = PLAIN.replace("]", ', { path = "medium", weight = 0.25 }]')
+    assert known_weights(load(added, defaults=begun)) == [1.8, 0.2, 0.25]
+    assert known_weights(load(added)) == [1, 1, 0.25]
+
+
+@pytest.mark.parametrize("edition", [1, 2])
+def test_a_run_of_an_earlier_release_keeps_equal_weights(edition):
+    stored = RunDefaults(defaults_of({"job": {"edition": edition}}, {}), Source.RUN)
+    assert known_weights(load(PLAIN, defaults=stored)) == [1, 1]
