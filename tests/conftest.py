@@ -31,6 +31,7 @@ from hypothesis import HealthCheck, settings
 from tests.helpers import fork_server
 from tests.helpers.seeds import SEED
 from torchtitan_diloco import runtime
+from torchtitan_diloco.net import account_tokens
 from torchtitan_diloco.titan.version import V04
 
 pytest_plugins = ["tests.helpers.tiers", "tests.helpers.progress"]
@@ -51,6 +52,10 @@ if "XDG_CACHE_HOME" not in os.environ:
     # Keep corpus stamps out of the home folder.
     CACHE = tempfile.TemporaryDirectory(prefix="tests-cache-")
     os.environ["XDG_CACHE_HOME"] = CACHE.name
+
+# The account's tokens stay out of the home folder too. Each process that starts tests has its own.
+TOKENS = tempfile.TemporaryDirectory(prefix="tests-tokens-")
+os.environ[account_tokens.FOLDER] = TOKENS.name
 
 TIMEOUTS_S = {"unit": 600, "exhaustive": 600, "integration": 600, "slurm": 600}
 """Folder below tests/ (also a marker) -> default timeout. It catches hangs and says nothing about speed."""

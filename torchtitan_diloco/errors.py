@@ -105,6 +105,10 @@ class OtherRelease(Unanswered):
     """The hub or a peer has another protocol number. A job keeps its chain, because an upgrade ends that."""
 
 
+class WrongToken(Unanswered):
+    """This machine lacks the run's token. A job keeps its chain, because a copy of the token ends that."""
+
+
 class OtherDefaults(UserError):
     """The run began with other defaults. The island reads its file again with them, and joins once more.
 

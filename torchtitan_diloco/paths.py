@@ -10,6 +10,11 @@ def cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "torchtitan_diloco"
 
 
+def config_folder() -> Path:
+    """Return the folder of the user's site profiles and tokens."""
+    return Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"), "torchtitan-diloco")
+
+
 def files_below(folder: Path) -> list[Path]:
     """List the files in a folder and its subfolders, sorted."""
     return sorted(path for path in folder.rglob("*") if path.is_file())

@@ -4,6 +4,7 @@
 """
 
 from torchtitan_diloco.island.lifecycle.drain import is_draining, listen
+from torchtitan_diloco.net.account_tokens import fall_back_to
 from torchtitan_diloco.titan.version import require_supported_pair
 
 if __name__ == "__main__":
@@ -96,6 +97,13 @@ def choose_interface() -> None:
     several = int(os.environ.get("GROUP_WORLD_SIZE", "1")) > 1  # nodes, as torchrun counts them
     if several and not os.environ.get("GLOO_SOCKET_IFNAME"):
         os.environ["GLOO_SOCKET_IFNAME"] = interface_between_nodes(os.environ["MASTER_ADDR"])
+
+
+def find_token(resolved: Resolved) -> None:
+    """Make the account's token if the island needs it."""
+    config = resolved.config
+    if not (config.semi_sync.traits.standalone or config.transport.token_file):
+        fall_back_to(config.job.dump_folder)
 
 
 def find_lighthouse(resolved: Resolved, folder: Path | None = None) -> None:
@@ -347,6 +355,7 @@ class IslandProcess:
                 require_callbacks(names)
             self._callbacks = Callbacks(names, folder)
         require_allocated_gpus()
+        find_token(resolved)
         find_lighthouse(resolved, folder)
         if self._lease is not None:
             say("\n  ".join(["timeouts:", *timeouts(resolved.config)]))

@@ -18,6 +18,7 @@ from torch import nn
 from torchft.coordination import LighthouseServer
 
 from harness.ports import free_port
+from tests.helpers.access import KEY
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
@@ -204,6 +205,7 @@ class Learner:
     def open(self, group: IslandGroup) -> Link:
         held, store = serve_store("127.0.0.1", 0, timedelta(seconds=TIMEOUT_S))
         self.link = Link(
+            key=KEY,
             held=held,
             rank=0,
             ranks=1,

@@ -53,7 +53,7 @@ class AmendOptions(SourceOptions):
 
     run: Annotated[str, tyro.conf.Positional, shown("RUN")]
     """The hub's URL, or the run's folder or TOML file. In the hub's folder, the file stands for the hub."""
-    token_file: Annotated[Path | None, shown("FILE", "no token")] = None
+    token_file: Annotated[Path | None, shown("FILE", "the account's token")] = None
     """File that holds the hub's operator token. It is not needed if RUN is the TOML file in the hub's folder."""
     wait: bool = True
     """Wait until the islands have agreed. With --no-wait, the command returns as soon as it has made the request."""

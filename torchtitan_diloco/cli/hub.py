@@ -98,7 +98,7 @@ class Evict(SourceOptions):
     """The hub's URL or, in the hub's folder, the run's TOML file."""
     island: Island
     """The id of the island to evict."""
-    token_file: Annotated[Path | None, shown("FILE", "no token")] = None
+    token_file: Annotated[Path | None, shown("FILE", "the account's token")] = None
     """File that holds the hub's operator token. It is not needed if RUN is the TOML file in the hub's folder."""
 
     def run(self) -> None:

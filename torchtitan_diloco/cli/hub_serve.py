@@ -25,6 +25,7 @@ from torchtitan_diloco.hub.restarts import EXIT_REPLACED, push_failure, supervis
 from torchtitan_diloco.hub.storage.ownership import claim
 from torchtitan_diloco.launcher.command import RUN_ID
 from torchtitan_diloco.listening import is_loopback
+from torchtitan_diloco.net.account_tokens import fall_back_to, token_path
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.observe.logs import log_to_stderr
 from torchtitan_diloco.observe.tape import read_script
@@ -96,6 +97,8 @@ def start(options: Serve, overrides: Sequence[str]) -> None:
     config = load_config(options.file, overrides).config
     require_expanded(config, hub_paths(config))
     log_to_stderr()
+    if not config.hub.tokens:
+        fall_back_to(config.job.dump_folder)
     if not options.worker:
         require_receivers(config, options.unattended)
         serve(config, options.port_file, options.resume_together, heartbeat)
@@ -165,7 +168,7 @@ def serve(
         from torchtitan_diloco.hub.storage.policy import DiskPolicy
         from torchtitan_diloco.hub.storage.store import Fenced
         from torchtitan_diloco.hub.workers.process import PoolConfig
-        from torchtitan_diloco.net.auth_tokens import read_tokens
+        from torchtitan_diloco.net.auth_tokens import hub_digests
         from torchtitan_diloco.net.inbox import Inbox
 
     host, _, port = config.hub.bind.rpartition(":")
@@ -184,7 +187,7 @@ def serve(
         rules,
         hub_folder(config),
         config.hub.save_every,
-        access=Access(read_tokens(tokens) if tokens else None),
+        access=Access(hub_digests(tokens)),
         name=config.job.name,
         alerts=config.alerts,
         cert=cert,
@@ -211,6 +214,8 @@ def serve(
     )
     warn_of_readers(host, cert, server.url)
     logging.info("the hub of run %s listens on %s", config.job.name, server.url)
+    if not tokens:
+        logging.info("it admits the islands and commands that have the token in %s", token_path())
     if port_file is not None:
         write_port(port_file, server.port)
     for number in (signal.SIGTERM, signal.SIGINT):

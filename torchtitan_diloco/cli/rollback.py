@@ -28,7 +28,7 @@ class RollbackOptions(SourceOptions):
     """The hub's URL, to use the hub's milestones; or the run's folder or TOML file, to use the checkpoints and
     milestones in that folder. In the hub's folder, the file stands for the hub.
     """
-    token_file: Annotated[Path | None, shown("FILE", "no token")] = None
+    token_file: Annotated[Path | None, shown("FILE", "the account's token")] = None
     """File that holds the hub's operator token. It is not needed if RUN is the TOML file in the hub's folder."""
     to: Annotated[int | None, shown("STEP", "none", name="step"), Also("--to")] = None
     """The step to return to. Give either this or --list."""

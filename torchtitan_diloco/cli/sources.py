@@ -16,19 +16,20 @@ from torchtitan_diloco.observe.summary.model import POINTS, Run
 
 if TYPE_CHECKING:
     from torchtitan_diloco.config.resolved import Resolved
+    from torchtitan_diloco.net.auth_tokens import TokenFile
 
 
 @dataclass(kw_only=True, slots=True)
 class SourceOptions:
-    token_file: Annotated[Path | None, shown("FILE", "no token")] = None
+    token_file: Annotated[Path | None, shown("FILE", "the account's token")] = None
     """File that holds the hub's reader token."""
     ca_file: Annotated[Path | None, shown("FILE", "the system's authorities")] = None
     """PEM file of the certificate authority that signed the hub's certificate."""
 
-    def token(self) -> str:
-        from torchtitan_diloco.net.auth_tokens import read_token
+    def token(self) -> "TokenFile":
+        from torchtitan_diloco.net.auth_tokens import TokenFile
 
-        return read_token(str(self.token_file), "--token-file") if self.token_file else ""
+        return TokenFile(str(self.token_file or ""), "--token-file")
 
     def find_hub(self, run: "Resolved") -> str:
         """Return the run's first address that accepts connections, and default to the hub folder's credentials."""
@@ -40,7 +41,8 @@ class SourceOptions:
         folder, urls = RunHubFolder(run).path, run.config.transport.urls
         if not urls:
             raise UserError(f"transport.urls is empty in {run.path}; give the hub's URL instead")
-        self.token_file = self.token_file or folder / f"{OPERATOR}.token"
+        if self.token_file is None and run.config.hub.tokens:
+            self.token_file = folder / f"{OPERATOR}.token"
         if self.ca_file is None and (folder / CA_CERT).exists():
             self.ca_file = folder / CA_CERT
         return next((url for url in urls if not why_unreachable(url)), urls[0])

@@ -46,9 +46,9 @@ class Status(SourceOptions):
     json: tyro.conf.FlagCreatePairsOff[bool] = False
     """Print the status as a JSON object. With --watch, print one object per line."""
     serve: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Serve the dashboard and /metrics. With --token-file, viewers need that token."""
+    """Serve the dashboard and /metrics. Viewers need the account's reader token, or that of --token-file."""
     bind: Annotated[str, shown("HOST:PORT")] = BIND
-    """Address on which --serve listens. Any host other than loopback needs --token-file."""
+    """Address on which --serve listens."""
     interval: Annotated[float, shown("SECONDS")] = 5.0
     """Time between the updates of --watch and --serve."""
 
@@ -168,23 +168,36 @@ def serve(read: Callable[[], Run], options: Status) -> None:
 
     import uvicorn
     from starlette.applications import Starlette
+    from starlette.requests import Request
+    from starlette.responses import Response
+    from starlette.routing import Route
 
     from torchtitan_diloco.hub.http.auth import Access
+    from torchtitan_diloco.hub.http.challenge import answer_challenge
     from torchtitan_diloco.hub.http.dashboard import dashboard_routes
-    from torchtitan_diloco.listening import bind, is_loopback, url_of
-    from torchtitan_diloco.net.auth_tokens import READER, digest
+    from torchtitan_diloco.listening import bind, url_of
+    from torchtitan_diloco.net.account_tokens import READ_ONLY, account_token
+    from torchtitan_diloco.net.auth_tokens import READER, account_digests
+    from torchtitan_diloco.net.hub_auth import ROUTE
 
     host, _, port = options.bind.rpartition(":")
-    host, token, setting = host.strip("[]"), options.token(), f"--bind {options.bind}"
+    host, setting = host.strip("[]"), f"--bind {options.bind}"
     if not (host and port.isdecimal() and int(port) < 1 << 16):
         raise UserError(f"{setting}: give HOST:PORT, such as {BIND}")
-    if not (token or is_loopback(host)):
-        raise UserError(
-            f"{setting}: anyone could read the run; add --token-file, or bind 127.0.0.1 and use `ssh -L`"
-        )
-    access = Access({READER: digest(token)} if token else None)
-    app = Starlette(routes=dashboard_routes(lambda: asyncio.to_thread(read), access, options.interval))
+    if options.token_file:
+        login = str(options.token_file)
+        access = Access({READER: options.token().key})
+    else:
+        login = account_token(READ_ONLY)
+        access = Access(account_digests())
+
+    async def prove(request: Request) -> Response:
+        return answer_challenge(access, request)
+
+    routes = dashboard_routes(lambda: asyncio.to_thread(read), access, options.interval)
+    app = Starlette(routes=[*routes, Route(ROUTE, prove)])
     config = uvicorn.Config(app, log_level="warning", access_log=False, proxy_headers=False, ws="none")
     with bind(host, int(port), setting) as socket:
         print(f"dashboard at {url_of(host, socket.getsockname()[1])}", flush=True)
+        print(f"log in with any name, and with the token in {login} as the password", flush=True)
         uvicorn.Server(config).run([socket])

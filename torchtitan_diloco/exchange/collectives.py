@@ -23,6 +23,13 @@ class Cost:
     sent: int = 0
 
 
+class Unproven(RuntimeError):
+    """A member of a process group has not proven that it holds the run's token."""
+
+    def __init__(self, rank: int) -> None:
+        super().__init__(f"member {rank} of the group does not hold the run's token")
+
+
 class Lockstep(ABC):
     """Cross-island collectives of one rank. Calls block; only ``average`` is called during a training step."""
 
@@ -47,6 +54,9 @@ class Lockstep(ABC):
     @abstractmethod
     def connect(self) -> None:
         """Connect the group if necessary. Raises RuntimeError on failure."""
+
+    def authenticate(self) -> None:  # noqa: B027 - optional
+        """Have the connected members prove that they hold the run's token. Raises WrongToken or RuntimeError."""
 
     def connect_devices(self) -> None:  # noqa: B027 - optional
         """Connect the accelerators, once all members are known to be compatible. Raises RuntimeError on failure."""

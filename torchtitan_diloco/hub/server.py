@@ -62,7 +62,6 @@ class HubServer:
             script: The slots of a recorded run to replay.
         """
         access = access or Access()
-        access.require_loopback(host)
         check_certificate(cert, key)
         alerts = alerts or AlertsConfig()
         self._gossip = GossipProgress(folder, run_id, relay) if folder and relay else None

@@ -52,6 +52,7 @@ from torchtitan_diloco.launcher.resume import Decision, Plan, decide, require_sa
 from torchtitan_diloco.launcher.server import LocalServer, is_loopback
 from torchtitan_diloco.launcher.signals import StopRequests, stop_requests
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
+from torchtitan_diloco.net.account_tokens import fall_back_to
 from torchtitan_diloco.net.alert_receivers import WEBHOOK, receivers_of
 from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.rollback_requests import has_pending_request, requested_rollbacks
@@ -188,6 +189,7 @@ def launch(request: Request, edges: Dependencies) -> int:
     meeting = rendezvous_of(config)
     if meeting is not None:
         meeting.check()
+        fall_back_to(config.job.dump_folder)
     folder = RunFolder(Path(config.job.dump_folder) / config.job.name)
     try:
         unstored = () if request.has_begun else request.defaulted
@@ -290,6 +292,9 @@ def _supervise(
         elif meeting.name == "hub":
             run_id = config.job.name  # an external hub identifies the run by name
 
+    # The islands of a local server share the account's token, whatever the file names for the clusters.
+    token = ("--transport.token_file", "") if server is not None else ()
+
     def start(island: Island) -> Child:
         own = companion.route(island.number, address, folder) if companion is not None else address
         incarnation = Launch(
@@ -298,7 +303,7 @@ def _supervise(
             incarnation=island.incarnation,
             run_id=run_id,
             config_file=folder / CONFIG,
-            meeting=(f"--{meeting.setting}", own) if meeting is not None else (),
+            meeting=(f"--{meeting.setting}", own, *token) if meeting is not None else (),
             together=server is not None,
         )
         environment = trainer_environment(

@@ -56,15 +56,15 @@ def lighthouse(*, join_timeout_s: float, heartbeat_timeout_s: float) -> Kind:
 
 def hub(folder: Path) -> Kind:
     """Describe the hub of the run whose configuration is in ``folder``."""
-    # No TLS or tokens: the hub serves one user's processes on loopback, which no certificate covers.
-    open_to_all = [word for key in ("cert", "key", "tokens", "worker_urls") for word in (f"--hub.{key}", "")]
+    # The hub serves one account's processes with its token, on loopback, which no certificate covers.
+    local = [word for key in ("cert", "key", "tokens", "worker_urls") for word in (f"--hub.{key}", "")]
     without_alerts = ["--alerts.webhook_file", "", "--alerts.command", ""]  # `run` sends them
     without_alerts += ["--milestones.command", ""]  # and runs this
     without_alerts += ["--alerts.ping_file", ""]  # its pings would hide the death of the real hub
     without_mirrors = ["--hub.mirrors", "[]"]  # they would delete the real hub's replies at the sites
     return Kind(
         "hub",
-        ["hub", "serve", str(folder / CONFIG), *open_to_all, *without_alerts, *without_mirrors],
+        ["hub", "serve", str(folder / CONFIG), *local, *without_alerts, *without_mirrors],
         "--hub.bind",
         "transport.urls",
         True,

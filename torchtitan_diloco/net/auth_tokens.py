@@ -11,10 +11,14 @@ from contextlib import suppress
 from typing import Any
 
 from torchtitan_diloco.config.schema.run import TransportConfig
-from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.errors import Finding, UserError, WrongToken
+from torchtitan_diloco.net.account_tokens import READ_ONLY, account_token
 from torchtitan_diloco.net.tls import client_context
 
 OPERATOR, READER = "operator", "reader"
+OWNER = "the account"
+"""The name of the account's token, which has every role."""
+_OF_ACCOUNT = "the account's token"
 SHORTEST = 16
 _NAME = re.compile(rf"island-(0|[1-9][0-9]*)|{OPERATOR}|{READER}")
 _TOKEN = re.compile(rf"[\x21-\x7e]{{{SHORTEST},}}")
@@ -73,22 +77,37 @@ def read_token(path: str, setting: str = "transport.token_file") -> str:
 
 
 class TokenFile:
-    """An island's token, which the operator may replace during a job. Without a path, ``token`` and ``key`` are empty."""
+    """A client's token, which the operator may replace during a job. Without a path, it is the account's."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, setting: str = "transport.token_file") -> None:
         """Raises UserError."""
-        self._path = path
-        self.token = read_token(path) if path else ""
+        self.is_named = bool(path)
+        self._path = path or account_token()
+        self._setting = setting if path else _OF_ACCOUNT
+        self.token = read_token(self._path, self._setting)
 
     @property
     def key(self) -> bytes:
-        """The key that signs messages in a spool."""
-        return digest(self.token) if self.token else b""
+        """The key that signs messages in a spool, and the proofs between peers."""
+        return digest(self.token)
 
     def reload(self) -> None:
         """Read the file again. An unusable one, such as a copy in progress, leaves the token as it was."""
         with suppress(UserError):
-            self.token = read_token(self._path) if self._path else ""
+            self.token = read_token(self._path, self._setting)
+
+
+def account_digests() -> dict[str, bytes]:
+    """Return the table of a server for which no tokens are named. Raises UserError."""
+    table = {OWNER: TokenFile("").key}
+    with suppress(WrongToken):  # a read-only home folder may have only the first token
+        table[READER] = digest(read_token(account_token(READ_ONLY), _OF_ACCOUNT))
+    return table
+
+
+def hub_digests(path: str) -> dict[str, bytes]:
+    """Return the table of a hub whose ``hub.tokens`` is ``path``. Raises UserError."""
+    return read_tokens(path) if path else account_digests()
 
 
 def require_files(transport: TransportConfig) -> None:

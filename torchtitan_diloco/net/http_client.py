@@ -218,6 +218,8 @@ def make_client(
     connections: int,
     timeout: httpx.Timeout,
     transport: httpx.BaseTransport | None = None,
+    *,
+    auth: httpx.Auth | None = None,
 ) -> httpx.Client:
     """Create a client that uses the site's proxy (HTTPS_PROXY etc.), except for the local machine.
 
@@ -228,7 +230,13 @@ def make_client(
     )
     direct = {f"all://{host}": None for host in map(host_of, urls) if is_loopback(host)}
     client = partial(
-        AcyclicClient, headers=headers, verify=trusted, limits=limits, timeout=timeout, transport=transport
+        AcyclicClient,
+        headers=headers,
+        verify=trusted,
+        limits=limits,
+        timeout=timeout,
+        transport=transport,
+        auth=auth,
     )
     unusable = ValueError, ImportError, httpx.InvalidURL
     with suppress(*unusable):

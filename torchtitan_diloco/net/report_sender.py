@@ -26,6 +26,7 @@ from torchtitan_diloco.net.http_client import (
     make_client,
     route_to,
 )
+from torchtitan_diloco.net.hub_auth import HubAuth
 from torchtitan_diloco.net.reports import ROUTE, report_folder
 from torchtitan_diloco.net.spool_files import NOTE, Outbox
 from torchtitan_diloco.net.tls import client_context
@@ -68,9 +69,10 @@ class ReportSender:
         self._clients: ClientPool | None = None
         if not config.traits.hub_files:
             headers = {RUN: as_header(run_id), ISLAND: str(member.island), INCARNATION: member.incarnation}
+            auth = HubAuth(self._token_file, config.urls)
             trusted = client_context(config.ca_file)
             self._clients = ClientPool(
-                partial(make_client, config.urls, headers, trusted, 1, httpx.Timeout(REQUEST_S))
+                partial(make_client, config.urls, headers, trusted, 1, httpx.Timeout(REQUEST_S), auth=auth)
             )
 
     def send(self, report: IslandReport) -> Any:
@@ -85,11 +87,10 @@ class ReportSender:
         return None
 
     def _post(self, clients: ClientPool, body: Any) -> Any:
-        headers = {"authorization": f"Bearer {token}"} if (token := self._token_file.token) else {}
         problems = []
         for url in list(self._urls):
             try:
-                response = clients.request("POST", url + ROUTE, json=body, headers=headers)
+                response = clients.request("POST", url + ROUTE, json=body)
                 if response.is_success and EPOCH in response.headers:
                     return response.json()
                 problems.append(f"{route_to(url)} answers {response.status_code}")

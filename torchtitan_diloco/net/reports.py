@@ -10,7 +10,11 @@ import httpx
 import msgspec
 
 from torchtitan_diloco.errors import OtherRelease, UserError
-from torchtitan_diloco.net.http_client import make_client, route_to
+from torchtitan_diloco.net import hub_auth
+from torchtitan_diloco.net.account_tokens import how_to_copy
+from torchtitan_diloco.net.auth_tokens import TokenFile
+from torchtitan_diloco.net.http_client import EPOCH, make_client, route_to
+from torchtitan_diloco.net.hub_auth import HubAuth
 from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
 from torchtitan_diloco.net.spool_files import folders
 from torchtitan_diloco.net.tls import client_context, distrust
@@ -53,7 +57,7 @@ class RemoteRun:
 
     role = "reader"
 
-    def __init__(self, url: str, token: str = "", ca_file: str = "") -> None:
+    def __init__(self, url: str, token: TokenFile | None = None, ca_file: str = "") -> None:
         try:
             parts = urlsplit(url)
         except ValueError:
@@ -61,9 +65,10 @@ class RemoteRun:
         if "@" in url or parts.query or parts.fragment:
             raise UserError("the hub's URL must not contain credentials or a query; use --token-file")
         self._url, self._ca_file = url.rstrip("/").removesuffix("/status"), ca_file
-        headers = {"authorization": f"Bearer {token}"} if token else {}
+        self._token = token or TokenFile("")
+        auth = HubAuth(self._token, [self._url])
         self._client = make_client(
-            [url], headers, client_context(ca_file, "--ca-file"), 1, httpx.Timeout(TIMEOUT_S)
+            [url], {}, client_context(ca_file, "--ca-file"), 1, httpx.Timeout(TIMEOUT_S), auth=auth
         )
 
     def read(self) -> Run:
@@ -105,7 +110,11 @@ class RemoteRun:
                 f"cannot reach {route_to(self._url)} ({error}); check the address and that the hub is running"
             ) from None
         if response.status_code in (401, 403, 429):
-            raise UserError(
-                f"--token-file: {self._url} denied access; give a file with the {self.role} token"
-            )
+            remedy = f"give a file with the {self.role} token"
+            if not self._token.is_named:
+                remedy += ", or " + how_to_copy("the server's machine")
+            raise UserError(f"--token-file: {self._url} denied access; {remedy}")
+        is_challenge = response.url.path.endswith(hub_auth.ROUTE)
+        if is_challenge and response.status_code == httpx.codes.NOT_FOUND and EPOCH in response.headers:
+            raise other_release(UNNUMBERED, "", here="this machine", there="the hub")
         return response

@@ -44,6 +44,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         takeovers: In the mark of an end, those of the final history.
         budgets: The token budgets that its history has adopted, whether a file or `amend` has set them.
         is_ending: Whether its history has spent the token budget, so that no other can pass it any more.
+        tag: The ``RunKey.tag`` of its token; "" up to release 0.9.0.
     """
 
     island: int
@@ -63,6 +64,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     takeovers: tuple[Takeover, ...] = ()
     budgets: Budgets = ()
     is_ending: bool = False
+    tag: str = ""
 
     @property
     def is_empty(self) -> bool:
@@ -90,12 +92,31 @@ def parse(text: str) -> dict[str, list[Mark]]:
         with suppress(ValueError, msgspec.DecodeError):  # anybody can send a heartbeat
             marks = msgspec.json.decode(base64.urlsafe_b64decode(spelled), type=list[Mark])
             found.setdefault(name, []).extend(marks)
-    return {name: current(marks) for name, marks in found.items()}
+    return {name: _current_by_token(marks) for name, marks in found.items()}
+
+
+def _current_by_token(marks: list[Mark]) -> list[Mark]:
+    """Apply ``current`` so that the marks of one token never displace those of another."""
+    tags = {mark.tag for mark in marks}
+    kept = {id(each) for tag in tags for each in current([mark for mark in marks if mark.tag == tag])}
+    return [mark for mark in marks if id(mark) in kept]
+
+
+def of_token(marks: list[Mark], tag: str, began: int = 0) -> list[Mark]:
+    """Leave out the marks of a colleague's run of the same name.
+
+    A run that has changed its token keeps its earlier marks, which name its origin. ``began`` is that origin, if known.
+    """
+    origins = {began, *(mark.began for mark in marks if mark.tag in ("", tag))} - {0}
+    return current([mark for mark in marks if mark.tag in ("", tag) or mark.began in origins])
 
 
 def marks_of_run(replicas: Iterable[str], run_id: str) -> list[Mark]:
-    """Return one run's marks among a Lighthouse's replica ids."""
-    return parse(" ".join(replicas)).get(name_digest(run_id), [])
+    """Return one run's marks among a Lighthouse's replica ids, for a machine that need not have the run's token."""
+    marks = parse(" ".join(replicas)).get(name_digest(run_id), [])
+    # An island with another token is refused before it gets a model.
+    holders = [mark for mark in marks if not mark.is_empty]
+    return of_token(marks, holders[-1].tag) if holders else current(marks)
 
 
 def current(marks: list[Mark]) -> list[Mark]:
@@ -114,6 +135,12 @@ def current(marks: list[Mark]) -> list[Mark]:
 
 def replica_ids(address: str, timeout_s: float = TIMEOUT_S) -> list[str]:
     """Return the ids from which a Lighthouse has had a heartbeat, with the latest one last. Raises Resumable."""
+    ages = replica_ages(address, timeout_s)
+    return sorted(ages, key=lambda replica: -ages[replica])
+
+
+def replica_ages(address: str, timeout_s: float = TIMEOUT_S) -> dict[str, float]:
+    """Return the seconds since the last heartbeat of each id that a Lighthouse knows. Raises Resumable."""
     try:
         with direct_client(timeout=timeout_s, verify=True) as client:
             page = client.get(f"{address.rstrip('/')}/status").raise_for_status()
@@ -121,5 +148,5 @@ def replica_ids(address: str, timeout_s: float = TIMEOUT_S) -> list[str]:
         raise Resumable(
             f"lighthouse.address = {address} does not say whether an absent island is ahead ({error})"
         ) from None
-    ages = re.findall(r"(?<![\w=-])([\w=-]+):\s+seen\s+([\d.]+)", page.text)
-    return [replica for replica, _ in sorted(ages, key=lambda pair: -float(pair[1]))]
+    ages = re.findall(r"(?<![\w=:-])([\w=:-]+):\s+seen\s+([\d.]+)", page.text)
+    return {replica: float(age) for replica, age in ages}

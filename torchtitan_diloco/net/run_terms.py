@@ -6,8 +6,9 @@ import httpx
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.auth_tokens import read_token
+from torchtitan_diloco.net.auth_tokens import TokenFile
 from torchtitan_diloco.net.http_client import EPOCH, ISLAND, RUN, as_header, make_client, route_to
+from torchtitan_diloco.net.hub_auth import HubAuth
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
 from torchtitan_diloco.net.tls import client_context
 
@@ -25,11 +26,10 @@ def fetch_terms(config: RunConfig) -> dict[str, Any]:
     """
     transport = config.transport
     headers = {RUN: as_header(config.job.name), ISLAND: str(config.island.id)}
-    if transport.token_file:
-        headers["authorization"] = f"Bearer {read_token(transport.token_file)}"
+    auth = HubAuth(TokenFile(transport.token_file), transport.urls)
     trusted = client_context(transport.ca_file)
     problems = []
-    with make_client(transport.urls, headers, trusted, 1, httpx.Timeout(TIMEOUT_S)) as client:
+    with make_client(transport.urls, headers, trusted, 1, httpx.Timeout(TIMEOUT_S), auth=auth) as client:
         for url in transport.urls:
             try:
                 response = client.get(url.rstrip("/") + ROUTE, params=THIS_RELEASE.to_json())

@@ -12,8 +12,9 @@ import httpx
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError, error_chain
 from torchtitan_diloco.listening import port_of
-from torchtitan_diloco.net.auth_tokens import read_token
+from torchtitan_diloco.net.auth_tokens import TokenFile
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header, make_client
+from torchtitan_diloco.net.hub_auth import HubAuth, token_remedy
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.tls import client_context, distrust
 from torchtitan_diloco.preflight.connections import ANSWER_S, CONNECT_S, why
@@ -85,15 +86,15 @@ def _check_hub(config: RunConfig, url: str, remedy: str) -> list[Row]:
         INCARNATION: f"preflight-{os.getpid()}",
     }
     secret: Finding | None = None
-    if transport.token_file:
-        try:
-            headers["authorization"] = f"Bearer {read_token(transport.token_file)}"
-        except UserError as error:
-            secret = Finding.of(error)
+    auth: HubAuth | None = None
+    try:
+        auth = HubAuth(TokenFile(transport.token_file), [url])
+    except UserError as error:
+        secret = Finding.of(error)
     timeout = httpx.Timeout(ANSWER_S, connect=CONNECT_S)
     answer: httpx.Response | None = None
     failure: httpx.TransportError | None = None
-    with make_client([url], headers, client_context(transport.ca_file), 1, timeout) as client:
+    with make_client([url], headers, client_context(transport.ca_file), 1, timeout, auth=auth) as client:
         try:
             # The hub validates token and run before it rejects this member as unknown.
             answer = client.get(f"{url}/slots/0/outcome", params={"wait": 0}, extensions={"trace": stages})
@@ -213,7 +214,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None
     if kind == "stranger":
         return "ok", f"island {config.island.id} of run {config.job.name} is accepted", ""
     if kind == "forbidden":
-        remedy = f"give transport.token_file with the token that hub.tokens has for island-{config.island.id}"
+        remedy = token_remedy(config.transport.token_file, config.island.id)
         return "fail", reason, remedy
     if kind == "other_run":
         return "fail", f"{reason}, and job.name is {config.job.name}", "use the hub's job.name"

@@ -7,7 +7,6 @@ Files contain keys of `schema.Site`. Bundled files group them by confidence and 
 or vendor, `[seen.2026-08]` in public files of runs there, or `[unsure.2026-08]`.
 """
 
-import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.config.schema.fields import kinds
 from torchtitan_diloco.config.validation.errors import CONTROL, DEFAULT, Problems
 from torchtitan_diloco.errors import UserError, os_reason
+from torchtitan_diloco.paths import config_folder
 from torchtitan_diloco.sites.schema import Site
 
 SHIPPED = Path(__file__).parent
@@ -63,8 +63,7 @@ class Profile:
 
 def folders(near: Path | None = None) -> list[Path]:
     """Return the profile folders in increasing precedence. ``near`` is the run's file."""
-    own = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser()
-    return [SHIPPED, *([near.parent / "sites"] if near else []), own / "torchtitan-diloco" / "sites"]
+    return [SHIPPED, *([near.parent / "sites"] if near else []), config_folder() / "sites"]
 
 
 def site_names(near: Path | None = None) -> list[str]:

@@ -90,7 +90,7 @@ class LighthouseClient:
 class Server:
     """Stands in for ``ControlServer``."""
 
-    def __init__(self, network, host, port, run_id, settings, deliver, first_with):
+    def __init__(self, network, host, port, ticket, settings, deliver, first_with):
         self.settings, self.deliver, self.first_with = settings, deliver, first_with
         self.process, self.is_closed = getcurrent().process, False
         self.step, self.last_served = 0, float("-inf")
@@ -107,7 +107,7 @@ class Server:
 class Client(nullcontext):
     """Stands in for ``PeerClient``."""
 
-    def __init__(self, network, url, run_id, timeout_s):
+    def __init__(self, network, url, ticket, timeout_s):
         super().__init__(self)
         self.network, self.server, self.timeout_s = network, network.servers[url], timeout_s
 
@@ -149,7 +149,7 @@ class Client(nullcontext):
 
 
 class Outbox:
-    def __init__(self, network, me, run_id, timeout_s):
+    def __init__(self, network, me, ticket_for, timeout_s):
         self.network, self.me = network, me
 
     def send(self, to, url, message):
@@ -170,7 +170,7 @@ class Outbox:
 class DataPlane:
     address = "store"
 
-    def __init__(self, network, *_):
+    def __init__(self, network, *_, key):
         self.network = network
         self.abandon = self.interrupt = self.settled = self.failed = self.close = lambda *_: None
 

@@ -13,6 +13,7 @@ import psutil
 import pytest
 import torch
 
+from tests.helpers.access import KEY
 from tests.helpers.link_failures import cut_gloo
 from tests.integration.exchange.test_gloo_transport import together
 from torchtitan_diloco.config.validation.rules import MESSAGE_MBIT
@@ -41,7 +42,7 @@ class Ends:
         self.members = tuple(Member(i, f"start-{i}") for i in range(count))
         self.traffic = [Traffic() for _ in self.members]
         self.ends = [
-            GlooDataPlane("127.0.0.1", PATIENCE_S, 0.0, traffic, streams) for traffic in self.traffic
+            GlooDataPlane("127.0.0.1", PATIENCE_S, 0.0, traffic, streams, key=KEY) for traffic in self.traffic
         ]
 
     def exchange(self, slot: int, fragment: int, sizes: Sizes, member: int) -> dict[int, torch.Tensor]:

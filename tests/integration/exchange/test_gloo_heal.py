@@ -209,7 +209,7 @@ def test_a_state_that_is_being_read_stays_however_often_the_run_commits(
 ) -> None:
     (a,) = founded(patient_lighthouse, 1)
     commit(a)
-    with control_plane.PeerClient(a.transport._states.server.url, "run", 5.0) as client:
+    with a.transport._states.rendezvous._client(a.transport._connection.membership.describe(), 5.0) as client:
         first = client.state()
         for _ in range(4):
             commit(a)

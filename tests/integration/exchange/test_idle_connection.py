@@ -22,7 +22,7 @@ def test_a_message_after_a_pause_takes_the_connection_of_the_one_before():
     arrived: queue.Queue[Message] = queue.Queue()
     deliver = lambda sender, message: arrived.put(message)
     server = ControlServer("127.0.0.1", 0, "run", {}, deliver, lambda member: Future())
-    outbox = Outbox(Member(0, "first"), "run", PEER_TIMEOUT_S)
+    outbox = Outbox(Member(0, "first"), lambda _: "run", PEER_TIMEOUT_S)
 
     def near_ports() -> set[int]:
         """Ports of this process from which it is connected to the server."""
@@ -59,7 +59,7 @@ def test_a_message_does_not_wait_behind_one_that_is_stuck():
 
     server = ControlServer("127.0.0.1", 0, "run", {}, deliver, lambda member: Future())
     with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts, and never answers
-        outbox = Outbox(Member(0, "first"), "run", PEER_TIMEOUT_S)
+        outbox = Outbox(Member(0, "first"), lambda _: "run", PEER_TIMEOUT_S)
         try:
             outbox.send(Member(1, "first"), f"http://127.0.0.1:{silent.getsockname()[1]}", Ask("epoch", 0))
             outbox.send(Member(1, "first"), server.url, Ask("epoch", 1))

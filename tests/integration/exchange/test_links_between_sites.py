@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from tests.helpers.access import KEY
 from tests.integration.exchange.test_gloo_data_plane import PATIENCE_S, Ends, contents
 from tests.integration.exchange.test_gloo_transport import together
 from torchtitan_diloco import keepalive
@@ -109,7 +110,7 @@ def test_islands_that_advertise_different_families_exchange_their_parts(hosts):
     ends = Ends(2)
     ends.ends = [
         GlooDataPlane(
-            host, PATIENCE_S, 0.0, traffic, store_of=lambda member: ends.ends[member.island].address
+            host, PATIENCE_S, 0.0, traffic, key=KEY, store_of=lambda member: ends.ends[member.island].address
         )
         for host, traffic in zip(hosts, ends.traffic, strict=True)
     ]

@@ -14,6 +14,7 @@ from harness.hub_islands import RUN
 from harness.real_run import REPO, HandStarted, offline
 from harness.settings import recipe_tables
 from harness.spool_mirror import Mirror
+from tests.helpers.access import token_file
 from tests.helpers.certificates import HOST, make_certificates
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess
@@ -109,7 +110,7 @@ def test_both_sites_are_merged_after_a_restart_a_freeze_and_a_rollback(tmp_path,
         hub.freeze(FREEZE_S)
         await_merges()
 
-        operator = RemoteRollback(f"https://127.0.0.1:{hub.port}", tokens["operator"], authority)
+        operator = RemoteRollback(f"https://127.0.0.1:{hub.port}", token_file(tokens["operator"]), authority)
         target = operator.history().targets[0].step
         operator.roll_back(RollbackRequest(target))
         for i, site in enumerate(sites):

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.helpers.access import KEY
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.exchange.gloo import state_transfer
 from torchtitan_diloco.exchange.gloo.connection import Connection
@@ -23,7 +24,7 @@ def short(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> 
 
 
 def gateway(known: set[int]) -> StateTransfer:
-    connection = Connection(LighthouseConfig(), lambda: True)
+    connection = Connection(LighthouseConfig(), KEY, lambda: True)
     connection.membership = SimpleNamespace(peers=[], describe=lambda: SimpleNamespace(island=0))
     connection.known = known
     states = StateTransfer(connection, lambda waiting: None)

@@ -14,6 +14,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from harness.event_logs import EventLog, loss_at
+from tests.helpers.access import token_file
 from tests.helpers.timeouts import until
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import TransportConfig
@@ -131,7 +132,7 @@ def test_the_hub_stops_if_a_task_fails_that_islands_wait_for(tmp_path, monkeypat
 
 def test_a_restarted_hub_does_not_present_a_stored_report_as_current(tmp_path):
     log = EventLog(t=time.time()).start().join().train(10)
-    state = lambda hub: run_status(RemoteRun(hub.url, TOKENS["reader"]).read())["islands"][0]
+    state = lambda hub: run_status(RemoteRun(hub.url, token_file(TOKENS["reader"])).read())["islands"][0]
     with running_hub(tmp_path) as hub:
         running = start_reporter(tmp_path, hub.url, log)
         until(lambda: request(hub, "/reports").json()["islands"])
@@ -161,7 +162,7 @@ class FillingFile:
 @pytest.mark.parametrize("free", [0, 30])
 def test_a_full_disk_does_not_hide_its_alerts(tmp_path, monkeypatch, free):
     def seen():
-        run = RemoteRun(hub.url, TOKENS["reader"]).read()
+        run = RemoteRun(hub.url, token_file(TOKENS["reader"])).read()
         summary = run.summaries().get(0)
         kinds = sorted(alert["kind"] for alert in run_status(run)["alerts"] if alert["island"] == 0)
         return summary and (summary.totals.losses, summary.damaged_lines, kinds)
@@ -263,7 +264,7 @@ def test_a_hub_without_the_monitoring_routes_is_of_another_release(tmp_path, mon
         reports.Reports, "serve", lambda self, *_: setattr(self._service, "status", status.copy)
     )
     with running_hub(tmp_path) as hub, pytest.raises(OtherRelease, match="upgrade the hub"):
-        RemoteRun(hub.url, TOKENS["reader"]).read()
+        RemoteRun(hub.url, token_file(TOKENS["reader"])).read()
 
 
 def test_a_hub_that_hangs_does_not_hold_up_the_island(tmp_path, monkeypatch):

@@ -248,7 +248,8 @@ class TransportConfig:
     ca_file: str = ""
     """PEM file of the authorities that an https hub's certificate is checked against; "" = the system's."""
     token_file: str = ""
-    """File with this island's token for the hub on one line, readable by its owner only; "" = none."""
+    """File with a token on one line, readable by its owner only: this island's for a hub, or the one that all islands share
+    with a Lighthouse. "" = the account's token (docs/guides/access.md)."""
     dir: str = ""
     """With "spool", the folder of the exchanged files, on a file system that all machines of the island see."""
     options: dict[str, Any] = field(default_factory=dict, metadata={"free": True})
@@ -295,8 +296,8 @@ class HubConfig:
     tokens: str = ""
     """TOML file of access tokens, readable by its owner only: `island-0 = "TOKEN"` and so on, `operator`, `reader`.
 
-    "" = no authentication, so every client has full access. The hub that `run` starts on loopback uses neither tokens nor
-    cert.
+    "" = the hub admits the account's token in every role. The hub that `run` starts on loopback always does that, and uses
+    no cert.
     """
     dir: str = ""
     """Folder of the hub's saved state; "" = the subfolder `syncer` of the run's folder."""

@@ -22,6 +22,7 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
 from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.exchange.transport import Hello
+from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.lineage import is_superseded
 from torchtitan_diloco.outer.pace import Pace
@@ -73,7 +74,10 @@ class Connection:
         superseded: Peers continue from a lineage that takes precedence over this island's.
     """
 
-    def __init__(self, config: LighthouseConfig, awake: Callable[[], bool], cut_s: float = 0.0) -> None:
+    def __init__(
+        self, config: LighthouseConfig, key: RunKey, awake: Callable[[], bool], cut_s: float = 0.0
+    ) -> None:
+        self.key = key
         self.config = config
         self._awake = awake
         # Detect a stall before peers can evict this island: their timeout starts at its last heartbeat, which may be
@@ -92,7 +96,7 @@ class Connection:
         self._retired = False
         self._cut_off = False  # an outage has just ended that was long enough for an eviction
         self._gave_up_at: float | None = None
-        self.links = PeerLinks(cut_s, lambda: self.membership.describe(), self._on_message)
+        self.links = PeerLinks(cut_s, key, lambda: self.membership.describe(), self._on_message)
         self.overdue: tuple[int, ...] = ()
         self.last_received: Callable[[], float] = lambda: float("-inf")
         self.pace: Pace | None = None
@@ -116,6 +120,7 @@ class Connection:
         self.membership = Membership(
             self.config.address,
             me,
+            key=self.key,
             heartbeat_interval_s=self.config.heartbeat_interval_s,
             quorum_interval_s=self.config.quorum_interval_s,
             on_change=self._on_view,

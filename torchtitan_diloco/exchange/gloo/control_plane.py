@@ -35,10 +35,10 @@ from torchtitan_diloco.net.http_client import (
     FILLED,
     ROOM,
     DirectTransport,
-    as_header,
     direct_client,
 )
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.net.run_key import matches
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.amendments import amended
 from torchtitan_diloco.outer.quorum import Member
@@ -54,7 +54,8 @@ BUSY_S = 5.0  # timeout for a query to the exchange thread
 IDLE_S = 60.0
 """How long an unused connection to a peer is kept: a new one costs a slot a round trip, but firewalls forget old ones."""
 STREAMS = 4  # connections for a state download
-RUN_HEADER = "x-diloco-run"
+TICKET = "x-diloco-ticket"
+"""The header with the ``RunKey.ticket`` of the island that is asked."""
 
 
 class ControlServer:
@@ -64,6 +65,7 @@ class ControlServer:
     on the shelf while a peer reads it, up to ``SHELVED``. So a download may outlast many slots.
 
     Args:
+        ticket: What every request must present.
         first_with: Returns the first slot that a member may join, or None if the exchange does not know it yet. May block.
 
     Attributes:
@@ -75,12 +77,12 @@ class ControlServer:
         self,
         host: str,
         port: int,
-        run_id: str,
+        ticket: str,
         settings: dict[str, Any],
         deliver: Callable[[Member, Message], None],
         first_with: Callable[[Member], Future[int | None]],
     ) -> None:
-        self._run_id = run_id
+        self._ticket = ticket
         self._settings = settings
         self._deliver = deliver
         self._first_with = first_with
@@ -143,8 +145,8 @@ class ControlServer:
             self._shelf = {}  # the server is part of a reference cycle
 
     def _refused(self, request: Request) -> Response | None:
-        if request.headers.get(RUN_HEADER) != as_header(self._run_id):
-            return JSONResponse({"error": f"this island belongs to run {self._run_id}"}, status_code=409)
+        if not matches(request.headers.get(TICKET), self._ticket):
+            return JSONResponse({"error": "this island admits only the islands of its run"}, status_code=403)
         return None
 
     def _too_long(self, request: Request) -> Response | None:
@@ -248,9 +250,9 @@ class Outbox:
     Only the exchange thread sends. Each connection has a thread of its own.
     """
 
-    def __init__(self, me: Member, run_id: str, timeout_s: float) -> None:
+    def __init__(self, me: Member, ticket_for: Callable[[Member], str], timeout_s: float) -> None:
         self._me = me
-        self._run_id = run_id
+        self._ticket_for = ticket_for
         self._timeout_s = timeout_s
         self._queues: dict[Member, queue.Queue[tuple[str, Message] | None]] = {}
         self._is_closed = False
@@ -266,7 +268,7 @@ class Outbox:
     def _run(self, to: Member) -> None:
         waiting = self._queues[to]
         limits = httpx.Limits(keepalive_expiry=IDLE_S)
-        with peer_client(self._run_id, self._timeout_s, limits=limits) as client:
+        with peer_client(self._ticket_for(to), self._timeout_s, limits=limits) as client:
             while (item := waiting.get()) is not None:
                 url, message = item
                 body = {
@@ -299,9 +301,9 @@ class Outbox:
                 waiting.put(None)
 
 
-def peer_client(run_id: str, timeout_s: float, **options: Any) -> httpx.Client:
-    """Create a plain HTTP client for a run's peers. ``options`` are those of ``direct_client``."""
-    return direct_client(timeout=timeout_s, headers={RUN_HEADER: as_header(run_id)}, **options)
+def peer_client(ticket: str, timeout_s: float, **options: Any) -> httpx.Client:
+    """Create a plain HTTP client for one peer. ``options`` are those of ``direct_client``."""
+    return direct_client(timeout=timeout_s, headers={TICKET: ticket}, **options)
 
 
 class PeerClient:
@@ -310,10 +312,10 @@ class PeerClient:
     One thread uses it, as a context manager. ``state`` pins a snapshot at the peer, and a clean exit releases it.
     """
 
-    def __init__(self, url: str, run_id: str, timeout_s: float) -> None:
+    def __init__(self, url: str, ticket: str, timeout_s: float) -> None:
         """Create a client that fails after ``timeout_s`` without receiving a byte."""
-        self._arguments = url, run_id, timeout_s
-        self._client = peer_client(run_id, timeout_s, base_url=url)
+        self._arguments = url, ticket, timeout_s
+        self._client = peer_client(ticket, timeout_s, base_url=url)
         self._chunks = Chunks(STREAMS, "heal")
         self._payloads = DirectTransport(None, STREAMS)
         self._key = ""
@@ -387,12 +389,12 @@ class PeerClient:
         self._chunks.fetch(path, into, partial(self._get_chunk, path), moved)
 
     def _get_chunk(self, path: str, start: int, room: memoryview) -> str | None:
-        url, run_id, timeout_s = self._arguments
+        url, ticket, timeout_s = self._arguments
         # Bypass the client, whose URL merging and cookie handling would cost training CPU time for every chunk.
         request = httpx.Request(
             "GET",
             f"{url}{path}?offset={start}&size={len(room)}",
-            headers={RUN_HEADER: as_header(run_id)},
+            headers={TICKET: ticket},
             extensions={ROOM: room, "timeout": {"connect": timeout_s, "read": timeout_s}},
         )
         try:
@@ -405,5 +407,5 @@ class PeerClient:
 
 
 @lru_cache(maxsize=1)
-def _gateway_client(url: str, run_id: str, timeout_s: float) -> PeerClient:
-    return PeerClient(url, run_id, timeout_s)
+def _gateway_client(url: str, ticket: str, timeout_s: float) -> PeerClient:
+    return PeerClient(url, ticket, timeout_s)

@@ -17,6 +17,7 @@ from torchtitan_diloco.exchange.peer.effects import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.listening import bind, bracketed
 from torchtitan_diloco.net.rate_limit import TokenBucket
+from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
@@ -142,12 +143,15 @@ class GlooDataPlane:
         streams: int = 1,
         stood_still: Callable[[], bool] = lambda: False,
         store_of: Callable[[Member], str] = lambda member: "",
+        *,
+        key: RunKey,
     ) -> None:
         """``stood_still`` reports whether this process just stalled for so long that its peers continued without it.
 
         ``store_of`` returns a member's ``address``, or "" if it has gone.
         """
         self._host = host
+        self._key = key
         self._store_of = store_of
         self._timeout = timedelta(seconds=timeout_s)
         self._bucket = TokenBucket(max_rate)
@@ -215,7 +219,7 @@ class GlooDataPlane:
 
     def _configured(self, prefix: str, me: Member, bulk: Transfer) -> list[Any]:
         """Create groups concurrently; in sequence, each would add ten round trips."""
-        group_class = make_group_class(self._host_for(bulk.members))
+        group_class = make_group_class(self._host_for(bulk.members), self._key)
         groups = [group_class(timeout=self._timeout) for _ in range(self._streams)]
         self._under_way[bulk.attempt] = groups
 

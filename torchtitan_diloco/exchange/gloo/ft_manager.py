@@ -8,21 +8,26 @@ Importing this imports torchft.
 """
 
 import logging
+import socket
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
+import torchft.manager
 from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions, BroadcastOptions, ReduceOp
+from torchft.coordination import ManagerServer
 from torchft.manager import Manager
 from torchft.process_group import ManagedProcessGroup, ProcessGroupGloo, create_store_client
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.collectives import Cost, Lockstep, first_line
-from torchtitan_diloco.exchange.gloo.process_group import group_on
+from torchtitan_diloco.exchange.collectives import Cost, Lockstep, Unproven, first_line
+from torchtitan_diloco.exchange.gloo.process_group import authenticate, group_on
+from torchtitan_diloco.exchange.gloo.sync_replicas import replica_name
 from torchtitan_diloco.listening import bracketed
+from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.net.torchft_support import unknown_interface
 from torchtitan_diloco.runtime import time
 
@@ -85,6 +90,8 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         self.device_group = device_group
         self._devices_connected = False
         self._prefix = ""
+        self._store: dist.Store | None = None
+        self._is_proven = False
         self.quorum: Any = None
         """The Manager's latest quorum, for ``reconfigure``."""
 
@@ -132,6 +139,8 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         self._place = group_rank, group_world_size
 
     def _create_pg(self, store: dist.Store, rank: int, world_size: int) -> dist.ProcessGroup:
+        self._store = store
+        self._is_proven = False
         return group_on(self._listen, store, rank, world_size, self._timeout)
 
     def connect(self) -> None:
@@ -155,6 +164,14 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         finally:
             self.set_timeout(timeout)
         self.connected = True
+
+    def authenticate(self, key: RunKey) -> None:
+        """Check the members' proofs, once for each connection. Raises as ``process_group.authenticate`` does."""
+        self.require()
+        assert self._store is not None
+        if not self._is_proven:
+            authenticate(self._pg, self._store, key)
+            self._is_proven = True
 
     def connect_devices(self) -> None:
         """Create the device group, if there is one. Raises RuntimeError."""
@@ -204,6 +221,19 @@ class _QuorumRecorder:
         return getattr(self._client, name)
 
 
+def _manager_on(host: str, **arguments: Any) -> Any:
+    """Build a Manager whose server listens only on ``host``. TorchFT has no argument for that, and takes all interfaces."""
+
+    def on_host(**options: Any) -> Any:
+        address = str(socket.getaddrinfo(host, None)[0][4][0])
+        return ManagerServer(**options | {"bind": f"{bracketed(address)}:0"})
+
+    # Only rank 0 builds a server, and a process has one such rank.
+    if arguments["rank"] == 0:
+        torchft.manager.ManagerServer = on_host
+    return Manager(**arguments)
+
+
 class ManagedLockstep(Lockstep):
     """``Lockstep`` for one rank of one island.
 
@@ -213,24 +243,26 @@ class ManagedLockstep(Lockstep):
     Args:
         store: "host:port" of the island's store (``serve_store``), reachable by peers. Each incarnation needs a new one,
             because the Manager's keys are specific to it.
-        host: Advertised host of the ManagerServer on rank 0. TorchFT always binds it to all interfaces.
+        host: The address of the ManagerServer on rank 0.
         listen: Address on this rank's node for the all-reduce.
         device_group: A TorchFT group for device tensors. Without one they are averaged in host memory.
     """
 
     def __init__(
         self, *, rank: int, ranks: int, store: str, host: str, listen: str, island: IslandConfig,
-        lighthouse: LighthouseConfig, timeout_s: float, held: object = None, device_group: Any = None,
+        lighthouse: LighthouseConfig, timeout_s: float, key: RunKey, held: object = None, device_group: Any = None,
     ) -> None:  # fmt: skip
         """``held`` is the store, if this rank serves it. TorchFT's error propagates if the Lighthouse is unreachable."""
         quieten()
         self.patience_s = lighthouse.patience_s
         self.cost = Cost()
         self._held = held
+        self._key = key
         self._group = DeferredGroup(timedelta(seconds=timeout_s), listen, device_group)
         self._no_quorum = ""
         address, _, port = store.rpartition(":")
-        self._manager: Any = Manager(
+        self._manager: Any = _manager_on(
+            host,
             pg=self._group,
             load_state_dict=None,
             state_dict=None,
@@ -245,7 +277,7 @@ class ManagedLockstep(Lockstep):
             store_addr=address.strip("[]"),
             store_port=int(port),
             lighthouse_addr=lighthouse.address,
-            replica_id=f"island_{island.id}",
+            replica_id=replica_name(island.id, key),
             hostname=bracketed(host),
             heartbeat_interval=timedelta(seconds=lighthouse.heartbeat_interval_s),
             init_sync=False,
@@ -298,6 +330,12 @@ class ManagedLockstep(Lockstep):
 
     def connect(self) -> None:
         self._group.connect()
+
+    def authenticate(self) -> None:
+        try:
+            self._group.authenticate(self._key)
+        except Unproven:
+            raise self._key.refusal("another island") from None
 
     def connect_devices(self) -> None:
         self._group.connect_devices()

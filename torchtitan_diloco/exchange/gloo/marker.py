@@ -13,7 +13,7 @@ from torchtitan_diloco.exchange.gloo.place import place_of, require_own_place
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.mark_queries import finished_islands, latest_marks, marks_of_run, standing_end
-from torchtitan_diloco.net.run_marks import Mark, name_digest, parse, replica_ids, spell
+from torchtitan_diloco.net.run_marks import Mark, name_digest, of_token, parse, replica_ids, spell
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.origin import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
 from torchtitan_diloco.outer.rollback import unpack
@@ -32,6 +32,8 @@ class Marker:
     Attributes:
         origin, is_new, length: Those of the latest state that ``hold`` was given.
         is_ending: Whether ``mark_ending`` has succeeded.
+        knows_own_model, knows_other_model: Whether the last ``read`` has shown a model of this name under the island's
+            token, and under another.
     """
 
     def __init__(self, hello: Hello, membership: Membership, primary: PrimaryComponent) -> None:
@@ -45,6 +47,8 @@ class Marker:
         self.is_new = True
         self.length = 0
         self.is_ending = False
+        self.knows_own_model = False
+        self.knows_other_model = False
         self._place = place_of(hello.folder)
         self._was_member = hello.island in primary.saved.islands
         self._requests: dict[str, dict[str, Any]] = {}
@@ -77,9 +81,13 @@ class Marker:
     # ---- reading ---------------------------------------------------------------------------------------------------
 
     def read(self, generation: int) -> list[Mark]:
-        """Return the marks of all runs of this name, oldest first. Raises Resumable."""
+        """Return the marks of all runs of this name and token, oldest first. Raises Resumable."""
         replicas = replica_ids(self._membership.address)
-        marks = parse(" ".join(replicas)).get(self._name, [])
+        named_alike = parse(" ".join(replicas)).get(self._name, [])
+        tag = self._membership.key.tag
+        marks = of_token(named_alike, tag, self.origin.began if self.origin else 0)
+        self.knows_own_model = any(not mark.is_empty for mark in marks)
+        self.knows_other_model = any(not mark.is_empty for mark in named_alike if mark.tag not in ("", tag))
         has_identity = self.origin is not None and self.origin.began
         if has_identity or any(mark.replaces for mark in marks):
             return marks
@@ -199,7 +207,8 @@ class Marker:
 
     def _send(self, mark: Mark) -> bool:
         restarts = self._membership.restarts
-        has_arrived = self._membership.mark(spell(self._name, [replace(mark, sent=round(time.time()))]))
+        stamped = replace(mark, sent=round(time.time()), tag=self._membership.key.tag)
+        has_arrived = self._membership.mark(spell(self._name, [stamped]))
         if has_arrived:
             self._marked, self._restarts = mark, restarts
             self._next_mark = time.monotonic() + progress_marks.MARK_EVERY_S

@@ -21,7 +21,9 @@ from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, mark_of
 from torchtitan_diloco.exchange.gloo.releases import Introduction, introduction_of, notice
 from torchtitan_diloco.exchange.peer.messages import Epoch
+from torchtitan_diloco.net.account_tokens import GUIDE
 from torchtitan_diloco.net.protocol import PROTOCOL
+from torchtitan_diloco.net.run_key import RunKey, matches
 from torchtitan_diloco.net.torchft_support import import_failure
 from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.origin import EARLIEST, Origin, is_replaced
@@ -173,10 +175,24 @@ def epoch_of(peers: list[Peer]) -> Epoch | None:
     return Epoch(hashlib.sha256(key.encode()).hexdigest()[:16], tuple(p.member for p in ready))
 
 
-def _request_of(me: Peer) -> dict[str, Any]:
+def _proof_of(peer: msgspec.Raw, key: RunKey) -> str:
+    return key.proof("peer", bytes(peer).decode(errors="replace"))
+
+
+def _peers_in(introductions: list[Introduction]) -> list[Peer]:
+    peers = []
+    for each in introductions:
+        with suppress(msgspec.DecodeError):  # anybody can ask for a quorum
+            peers.append(msgspec.json.decode(each.peer, type=Peer))
+    return peers
+
+
+def _request_of(me: Peer, key: RunKey) -> dict[str, Any]:
     """Return the arguments of a quorum request that describe ``me``."""
     peer = msgspec.Raw(msgspec.json.encode(me))
-    introduction = Introduction(me.island, me.run_id, me.phase, PROTOCOL, __version__, peer)
+    introduction = Introduction(
+        me.island, me.run_id, me.phase, PROTOCOL, __version__, peer, _proof_of(peer, key)
+    )
     is_training = me.phase in RUNNING and not (me.note and me.note.has_finished)
     data = notice(msgspec.to_builtins(me), is_training=is_training)
     return {"address": msgspec.json.encode(introduction).decode(), "data": data}
@@ -200,6 +216,8 @@ class Membership:
     Attributes:
         peers: The current view: one incarnation of each present island, including this one, in the order of the ids.
         other_releases: The present islands of this run that have another protocol number. ``peers`` leaves them out.
+        other_tokens: The present islands that have this run's name, and have not proven that they hold its token.
+            ``peers`` leaves them out, and nothing connects to them.
         quorums: The number of views so far.
         lost_since: Epoch seconds since which heartbeats have failed, or None.
         marks_progress: Whether to record the slot at the Lighthouse; see ``progress_marks``.
@@ -214,6 +232,7 @@ class Membership:
         address: str,
         me: Peer,
         *,
+        key: RunKey,
         heartbeat_interval_s: float,
         quorum_interval_s: float,
         on_change: Callable[[list[Peer]], None],
@@ -229,6 +248,7 @@ class Membership:
         self._client_class = LighthouseClient
         self.address = address
         self._me = me
+        self.key = key
         self._heartbeat_interval_s = heartbeat_interval_s
         self._quorum_interval_s = quorum_interval_s
         self._on_change = on_change
@@ -253,6 +273,7 @@ class Membership:
         self.changed = threading.Condition()
         self.peers: list[Peer] = []
         self.other_releases: list[Introduction] = []
+        self.other_tokens: list[Peer] = []
         self.quorums = 0
         self.marks_progress = False
         self._marked = me.slot
@@ -301,6 +322,10 @@ class Membership:
     def is_offline(self) -> bool:
         """Whether the Lighthouse has had no heartbeat for so long that peers may have evicted this island."""
         return time.monotonic() - self._answered_at >= self.hold_s - CONNECT_S
+
+    def ticket_for(self, member: Member) -> str:
+        """Return what admits this island to a member's server."""
+        return self.key.ticket(self._me.run_id, member)
 
     def describe(self) -> Peer:
         """Return this island as its peers see it."""
@@ -411,7 +436,7 @@ class Membership:
             if not self._awake():
                 self._stop.wait(self._heartbeat_interval_s)
                 continue
-            request = _request_of(self.describe())
+            request = _request_of(self.describe(), self.key)
             gaps = self.gaps  # a gap during the request may be later than the view that it returns
             try:
                 client = client or self._connect()
@@ -424,15 +449,16 @@ class Membership:
                 self._stop.wait(0.5)
                 continue
             present = [each for each in map(introduction_of, quorum.participants) if each]
-            peers = [
-                msgspec.json.decode(each.peer, type=Peer) for each in present if each.protocol == PROTOCOL
-            ]
+            readable = [each for each in present if each.protocol == PROTOCOL]
+            proven = [each for each in readable if matches(each.proof, _proof_of(each.peer, self.key))]
+            peers = _peers_in(proven)
             # The id grows by one with each change of the participants.
             has_missed_quorum = int(quorum.quorum_id) > self._quorum[0] + 1
             self.gaps += has_missed_quorum
             self.view_gaps = gaps + has_missed_quorum
             replicas = frozenset(p.replica_id for p in quorum.participants)
             if self._is_believed(int(quorum.quorum_id), replicas, peers):
+                self._see_other_tokens(_peers_in([each for each in readable if each not in proven]))
                 self._see(peers, [each for each in present if each.protocol != PROTOCOL])
             # Joining islands wait for the members' next quorum request.
             is_awaited = self._me.phase == "ready" and any(p.phase == "joining" for p in self.peers)
@@ -459,6 +485,14 @@ class Membership:
             logger.warning("islands %s have not come back to the Lighthouse", missing)
         self._hold_until = None
         return True
+
+    def _see_other_tokens(self, unproven: list[Peer]) -> None:
+        present = [p for p in unproven if p.run_id == self._me.run_id and p.phase not in GONE]
+        for island in sorted({p.island for p in present} - {p.island for p in self.other_tokens}):
+            logger.warning(
+                "ignoring an island %d at this Lighthouse, which has another token (%s)", island, GUIDE
+            )
+        self.other_tokens = present
 
     def _see(self, peers: list[Peer], other_releases: list[Introduction]) -> None:
         named_alike = [p for p in peers if p.run_id == self._me.run_id]

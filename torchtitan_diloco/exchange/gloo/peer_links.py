@@ -13,6 +13,7 @@ import httpx
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
 from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Peer
 from torchtitan_diloco.exchange.gloo.primary import presence
+from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.runtime import end_training_unless, report_only, start_thread, threading, time
 
@@ -85,9 +86,10 @@ class PeerLinks:
     """
 
     def __init__(
-        self, timeout_s: float, describe: Callable[[], Peer], on_message: Callable[[Peer], None]
+        self, timeout_s: float, key: RunKey, describe: Callable[[], Peer], on_message: Callable[[Peer], None]
     ) -> None:
         self._timeout_s = max(timeout_s, PEER_TIMEOUT_S)
+        self._key = key
         self._describe = describe
         self._on_message = on_message
         self._links: dict[Member, _Link] = {}  # replaced as a whole, because other threads read it
@@ -127,7 +129,7 @@ class PeerLinks:
         def send(peer: Peer) -> None:
             with (
                 suppress(httpx.HTTPError, ValueError),
-                PeerClient(peer.url, peer.run_id, CONNECT_S) as client,
+                PeerClient(peer.url, self._key.ticket(peer.run_id, peer.member), CONNECT_S) as client,
             ):
                 self._exchange(client)
 
@@ -145,7 +147,7 @@ class PeerLinks:
 
     def _probe(self, link: _Link) -> None:
         peer = link.peer
-        with PeerClient(peer.url, peer.run_id, PEER_TIMEOUT_S) as client:
+        with PeerClient(peer.url, self._key.ticket(peer.run_id, peer.member), PEER_TIMEOUT_S) as client:
             while self._links.get(peer.member) is link and not self._stop.is_set():
                 began = time.monotonic()
                 try:

@@ -4,6 +4,7 @@ A stalled or partitioned peer blocks a gloo operation for its whole timeout, eve
 ends the operation immediately.
 """
 
+import hmac
 import os
 import socket
 import stat
@@ -18,9 +19,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from torchtitan_diloco.exchange.collectives import Unproven
 from torchtitan_diloco.keepalive import keep_alive
+from torchtitan_diloco.net.run_key import RunKey
 
 Address = tuple[str, int]
+_PROOF_TAG = 1  # payloads have tag 0
 
 
 @contextmanager
@@ -130,8 +134,9 @@ class IslandGroupGloo:
     operations of a ``dist.ProcessGroup``.
     """
 
-    def __init__(self, host: str, timeout: timedelta) -> None:
+    def __init__(self, host: str, key: RunKey, timeout: timedelta) -> None:
         self._host = host
+        self._key = key
         self._timeout = timeout
         self._group: dist.ProcessGroup | None = None
         self.links = GroupConnections()
@@ -141,19 +146,50 @@ class IslandGroupGloo:
         self.links = GroupConnections()
         store = connect_store(store_addr, self._timeout)
         self._group = group_on(self._host, store, rank, world_size, self._timeout, self.links)
+        authenticate(self._group, store, self._key)
 
     def __getattr__(self, operation: str) -> Any:
         return getattr(self._group, operation)
 
 
-def make_group_class(host: str) -> type[Any]:
+def make_group_class(host: str, key: RunKey) -> type[Any]:
     """Return a class like ``IslandGroupGloo`` whose groups listen on ``host``."""
 
     class OnHost(IslandGroupGloo):
         def __init__(self, timeout: timedelta) -> None:
-            super().__init__(host, timeout)
+            super().__init__(host, key, timeout)
 
     return OnHost
+
+
+def authenticate(group: dist.ProcessGroup, store: dist.Store, key: RunKey) -> None:
+    """Have the two ends of each connection of a new group prove that they hold the run's token.
+
+    Anybody can write to the store, and connect to gloo's ports. A proof is bound to the addresses in the store, so it
+    fits no other group.
+
+    Raises:
+        Unproven: A member's proof is wrong.
+        RuntimeError: A connection has failed.
+    """
+    me = group.rank()
+    others = [rank for rank in range(group.size()) if rank != me]
+    if not others:
+        return
+    addresses = [entry.hex() for entry in store.multi_get([f"0/{rank}" for rank in range(group.size())])]
+
+    def proof(sender: int, receiver: int) -> torch.Tensor:
+        return torch.tensor(list(key.proof("gloo", sender, receiver, *addresses).encode()), dtype=torch.uint8)
+
+    sent = {rank: proof(me, rank) for rank in others}
+    received = {rank: torch.zeros_like(sent[rank]) for rank in others}
+    works = [group.recv([received[rank]], rank, _PROOF_TAG) for rank in others]
+    works += [group.send([sent[rank]], rank, _PROOF_TAG) for rank in others]
+    for work in works:
+        work.wait()
+    for rank in others:
+        if not hmac.compare_digest(bytes(received[rank].tolist()), bytes(proof(rank, me).tolist())):
+            raise Unproven(rank)
 
 
 def connect_store(address: str, timeout: timedelta) -> dist.Store:

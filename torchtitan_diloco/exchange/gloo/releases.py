@@ -18,6 +18,7 @@ class Introduction(msgspec.Struct, frozen=True):
     Attributes:
         phase: See ``membership.Peer``.
         peer: The island's ``membership.Peer``, in the form of its protocol.
+        proof: Shows that the author of ``peer`` holds the run's token.
     """
 
     island: int
@@ -26,6 +27,7 @@ class Introduction(msgspec.Struct, frozen=True):
     protocol: int = UNNUMBERED
     version: str = ""
     peer: msgspec.Raw = msgspec.Raw()
+    proof: str = ""
 
     def mismatch(self, island: int) -> OtherRelease:
         """Build the error with which ``island`` leaves because of this one."""

@@ -160,6 +160,7 @@ class Rendezvous:
         Raises:
             OtherDefaults: The defaults of a peer take precedence.
             OtherRelease: The run goes on with another release, or the island has waited in vain beside one.
+            WrongToken: Likewise, with another token.
             UserError: Two islands differ in their settings.
         """
         self._starter.begin(state)
@@ -275,9 +276,12 @@ class Rendezvous:
             why = f"an earlier incarnation of this island, at {holder.url}, to end"
             self._pause(Waiting((me.island,), since, why), RETRY_S)
 
+    def _client(self, peer: Peer, timeout_s: float) -> PeerClient:
+        return PeerClient(peer.url, self._membership.ticket_for(peer.member), timeout_s)
+
     def _answers(self, peer: Peer) -> bool:
         try:
-            with PeerClient(peer.url, self._hello.run_id, CONNECT_S) as client:
+            with self._client(peer, CONNECT_S) as client:
                 client.step()
             return True
         except (httpx.HTTPError, ValueError, KeyError):
@@ -316,7 +320,7 @@ class Rendezvous:
         slot = 0
         for peer in self._others():
             with suppress(httpx.HTTPError, ValueError, KeyError):
-                with PeerClient(peer.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
+                with self._client(peer, PEER_TIMEOUT_S) as client:
                     first = client.first_with(me)
                 if first is None:
                     return None
@@ -375,7 +379,7 @@ class Rendezvous:
         for peer in self._others():
             with (
                 suppress(httpx.HTTPError, ValueError, KeyError),
-                PeerClient(peer.url, self._hello.run_id, CONNECT_S) as client,
+                self._client(peer, CONNECT_S) as client,
             ):
                 others[peer.island] = client.state()["state"]
         return several_ends(self._hello.island, state.describe(), others)
@@ -408,6 +412,8 @@ class Rendezvous:
                 return True
             if self._is_first_join and (others := self._membership.other_releases):
                 raise others[0].mismatch(self._hello.island)
+            if self._is_first_join and (unproven := self._membership.other_tokens):
+                raise self._membership.key.refusal(f"island {unproven[0].island}")
             return False
 
         peers = self._wait(lambda _: decision.why, is_decided, whom, keep_waiting, look)
@@ -417,9 +423,11 @@ class Rendezvous:
         return decision, peers
 
     def _decide(self, state: OuterState, peers: View, *, is_overdue: bool = False) -> Decision:
-        """Apply the start rule, unless an island's release or its defaults forbid that for now."""
+        """Apply the start rule, unless an island's token, its release or its defaults forbid that for now."""
         decision = self._starter.decide(state, peers, is_overdue=is_overdue)
         action = decision.action
+        if decision is not UNREAD and not holders(peers) and (wait := self._beside_other_tokens(decision)):
+            return wait
         if decision is UNREAD or action in (Action.REFUSE, Action.END):
             return decision
         # The user repeats the run, which then has this island's defaults.
@@ -436,6 +444,29 @@ class Rendezvous:
                 return Decision(Action.WAIT, f"{goal}; {other.mismatch(self._hello.island)}")
         return decision
 
+    def _beside_other_tokens(self, decision: Decision) -> Decision | None:
+        """Keep a site that lacks the run's token from training a second model. Raises WrongToken.
+
+        An island with a model tells its own run from a colleague's by the origin, and ignores the colleague's. An island
+        without one cannot, so it leaves if such a run has begun and its own has not.
+        """
+        marker = self._marker
+        key = self._membership.key
+        others = self._membership.other_tokens
+        if not marker.is_new:
+            others = [p for p in others if p.note and p.note.origin == marker.origin and not p.note.is_new]
+        elif marker.knows_own_model or self._primary.file.is_overridden():
+            others = []
+        elif marker.knows_other_model and self._is_first_join:
+            raise key.refusal(f'the run "{self._hello.run_id}"')
+        if self._is_first_join and (training := holders(others)):
+            raise key.refusal(f"island {training[0].island}")
+        # That island applies the rule as if this one were absent, so it may be about to restart the run.
+        has_rival = any(p.note and not p.note.is_new for p in others)
+        if has_rival and decision.action in (Action.OVERTAKE, Action.FOUND):
+            return Decision(Action.WAIT, f"the run's token; {key.refusal(f'island {others[0].island}')}")
+        return None
+
     def _source_of_defaults(self, peers: View) -> Peer | None:
         """Return the peer whose defaults this island must take, if any."""
         me = next((p for p in peers if p.member == self._hello.member), None)
@@ -447,7 +478,7 @@ class Rendezvous:
     def _raise_if_other_defaults(self) -> None:
         """Raise OtherDefaults if those of a peer take precedence, or the error with which their download fails."""
         if peer := self._source_of_defaults(self._membership.peers):
-            with PeerClient(peer.url, self._hello.run_id, CONNECT_S) as client:
+            with self._client(peer, CONNECT_S) as client:
                 raise OtherDefaults(RunDefaults(client.defaults(), _defaults_of(peer).source))
 
     def _raise_if_other_release_trains(self) -> None:
@@ -674,7 +705,7 @@ class Rendezvous:
         for peer in self._others():
             with (
                 suppress(httpx.HTTPError, ValueError, KeyError),
-                PeerClient(peer.url, self._hello.run_id, CONNECT_S) as client,
+                self._client(peer, CONNECT_S) as client,
             ):
                 step = max(step, client.step())
         return step
@@ -683,7 +714,7 @@ class Rendezvous:
         """Copy the source's state, or only its newer fragments, into ``state``. Only differences are transferred."""
         began = time.monotonic()
         self._note(Waiting((source.island,), time.time(), f"its state, from {source.url}", is_download=True))
-        with PeerClient(source.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
+        with self._client(source, PEER_TIMEOUT_S) as client:
             offered = client.state()
             if has_offers and loses_to(state.describe(), offered["state"]):
                 raise LineageSuperseded("the others continued from a history with more tokens")
@@ -719,7 +750,7 @@ class Rendezvous:
 
     def _settings_of(self, peer: Peer) -> tuple[dict[str, Any], list[str]]:
         """Return a peer's settings and the run's amended settings."""
-        with PeerClient(peer.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
+        with self._client(peer, PEER_TIMEOUT_S) as client:
             return client.settings()
 
     def _is_outvoted(self, founder: Member, peers: View, state: OuterState) -> bool:

@@ -64,6 +64,7 @@ class SlotExchange:
             config.streams or 1,
             connection.is_stalled,
             lambda member: peer.store if (peer := self._peer(member)) else "",
+            key=connection.key,
         )
         self._outbox: Outbox | None = None
         self._events: queue.SimpleQueue[Callable[[], list[Effect]]] = queue.SimpleQueue()
@@ -85,7 +86,7 @@ class SlotExchange:
         self._me = hello.member
         self._on_outcome = on_outcome
         self._protocol = SlotProtocol(self._me, self._merge)
-        self._outbox = Outbox(self._me, hello.run_id, PEER_TIMEOUT_S)
+        self._outbox = Outbox(self._me, partial(self._connection.key.ticket, hello.run_id), PEER_TIMEOUT_S)
 
     def start(self) -> None:
         start_thread("exchange", self._process_events, on_failure=self._on_thread_failure)

@@ -25,6 +25,7 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
     register_transport,
 )
+from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
@@ -54,7 +55,9 @@ class GlooTransport(Transport):
         self._host = advertised(island.advertise, lighthouse.address)
         self._port = island.port
         # The island assigns ``awake`` after this constructor, so it is looked up at each call.
-        self._connection = Connection(lighthouse, lambda: self.awake(), transport.exchange_timeout_s)
+        self._connection = Connection(
+            lighthouse, RunKey.of(transport), lambda: self.awake(), transport.exchange_timeout_s
+        )
         self._slots = SlotExchange(self._host, transport, merge, self._connection)
         self._slots.unmerged_timeout_s = island.unmerged_timeout_s
         self._states = StateTransfer(self._connection, self._slots.report_wait)
@@ -72,8 +75,9 @@ class GlooTransport(Transport):
         if self._connection.config.overtake and hello.clock and hello.clock.budget:
             self._clock = hello.clock
         slots.open(hello, self._states.record)
+        ticket = self._connection.key.ticket(hello.run_id, hello.member)
         server = ControlServer(
-            self._host, self._port, hello.run_id, hello.settings, slots.deliver, slots.first_with
+            self._host, self._port, ticket, hello.settings, slots.deliver, slots.first_with
         )
         server.defaults = hello.defaults.values
         server.on_probe = self._connection.links.answer

@@ -13,6 +13,7 @@ from starlette.routing import Route
 
 from torchtitan_diloco.address import advertised
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.gloo.control_plane import TICKET
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
 from torchtitan_diloco.exchange.gloo.progress_marks import RESET, read_marks
 from torchtitan_diloco.exchange.gossip.http import DEPARTURE_S, HttpMailbox
@@ -21,9 +22,10 @@ from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import problem
-from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, KEPT_S, RUN, as_header, direct_client
+from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, KEPT_S, direct_client
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import Handler, InboxRoutes
+from torchtitan_diloco.net.run_key import RunKey, matches
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.runtime import time
@@ -47,19 +49,20 @@ class DirectMailbox(HttpMailbox):
         """Raises UserError if the address is unavailable or the Lighthouse does not respond."""
         super().__init__(status, lighthouse, transport, awake)
         self._run_id = run_id
+        key = RunKey.of(transport)
         self._inbox = Inbox(lighthouse.heartbeat_timeout_s)
-        self._urls: dict[int, str] = {}
+        self._peers: dict[int, Peer] = {}
         # One client per peer, because httpx scans its whole connection pool for every request.
         self._clients: dict[int, httpx.Client] = {}
         self._make_client = partial(
             direct_client,
-            headers={RUN: as_header(run_id), ISLAND: str(status.island), INCARNATION: status.incarnation},
+            headers={ISLAND: str(status.island), INCARNATION: status.incarnation},
             limits=httpx.Limits(keepalive_expiry=KEPT_S),
         )
         host = advertised(island.advertise, lighthouse.address)
         listener = bind(host, island.port)
         url = url_of(host, listener.getsockname()[1])
-        self._server = _server_of(self._inbox, run_id)
+        self._server = _server_of(self._inbox, key.ticket(run_id, status.member))
         me = Peer(
             island=status.island,
             incarnation=status.incarnation,
@@ -75,6 +78,7 @@ class DirectMailbox(HttpMailbox):
         self._members = Membership(
             lighthouse.address,
             me,
+            key=key,
             heartbeat_interval_s=lighthouse.heartbeat_interval_s,
             quorum_interval_s=lighthouse.quorum_interval_s,
             on_change=self._discover,
@@ -88,6 +92,11 @@ class DirectMailbox(HttpMailbox):
     def raise_if_other_release(self) -> None:
         if others := self._members.other_releases:
             raise others[0].mismatch(self.status.island)
+
+    def raise_if_other_token(self, *, has_trained: bool) -> None:
+        for other in self._members.other_tokens:
+            if other.slot or not has_trained:
+                raise self._members.key.refusal(f"island {other.island}")
 
     def record_turn(self, turn: int) -> None:
         self._members.update(slot=turn)
@@ -116,15 +125,17 @@ class DirectMailbox(HttpMailbox):
             if peer.island != self.status.island:
                 if peer.island not in self._clients:
                     self._clients[peer.island] = self._make_client()
-                self._urls[peer.island] = peer.url  # after the client, which ``_request`` then expects
+                self._peers[peer.island] = peer  # after the client, which ``_request`` then expects
                 self._start_heartbeats(peer.island)
 
     def _request(self, island: int, method: str, path: str, **arguments: Any) -> httpx.Response:
-        url = self._urls.get(island)
-        if url is None:
+        peer = self._peers.get(island)
+        if peer is None:
             raise Unreachable(f"the Lighthouse has not listed island {island}")
+        url = peer.url
+        headers = {**arguments.pop("headers", {}), TICKET: self._members.ticket_for(peer.member)}
         try:
-            response = self._clients[island].request(method, url + path, **arguments)
+            response = self._clients[island].request(method, url + path, headers=headers, **arguments)
         except (httpx.TransportError, RuntimeError) as error:  # RuntimeError: the client is closed
             drop_tracebacks(error)
             raise Unreachable(f"{url}: {str(error) or type(error).__name__}") from None
@@ -133,10 +144,10 @@ class DirectMailbox(HttpMailbox):
         return response
 
 
-def _server_of(inbox: Inbox, run_id: str) -> uvicorn.Server:
+def _server_of(inbox: Inbox, ticket: str) -> uvicorn.Server:
     async def answer(handler: Handler, request: Request) -> Response:
-        if request.headers.get(RUN) != as_header(run_id):
-            return problem("this island belongs to another run", "refused", 409)
+        if not matches(request.headers.get(TICKET), ticket):
+            return problem("this island admits only the islands of its run", "forbidden", 403)
         try:
             return await handler(request)
         except RequestError as error:

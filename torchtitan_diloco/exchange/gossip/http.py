@@ -9,11 +9,12 @@ import httpx
 import xxhash
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
-from torchtitan_diloco.errors import HubRefusal, UserError
+from torchtitan_diloco.errors import HubRefusal, UserError, WrongToken
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM
+from torchtitan_diloco.net.hub_auth import token_remedy
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, key_of
@@ -41,6 +42,7 @@ class HttpMailbox(Mailbox):
     ) -> None:
         super().__init__(status, lighthouse, transport)
         self._awake = awake
+        self._token_path = transport.token_file
         self._pace = TokenBucket(transport.max_bytes_per_s)
         self._heartbeats: dict[int, threading.Thread] = {}
         self._duplicate_since: float | None = None
@@ -96,12 +98,18 @@ class HttpMailbox(Mailbox):
             self._turns = {int(i): int(turn) for i, turn in dict(reply).get("turns", {}).items()}
             self._on_reply({one["island"]: Status.from_json(one) for one in reply["islands"]})
         except RequestError as error:
-            mismatch = Problem.of(error).mismatch(here=f"island {status.island}", there="the hub")
-            self._rejection = mismatch or HubRefusal(
-                f"transport.urls: the hub does not relay for this island: {error}"
-            )
+            self._rejection = self._refusal(error)
         except (Unreachable, ValueError, KeyError, TypeError) as error:
             self._last_error = str(error)
+
+    def _refusal(self, error: RequestError) -> UserError:
+        island = self.status.island
+        if mismatch := Problem.of(error).mismatch(here=f"island {island}", there="the hub"):
+            return mismatch
+        sentence = f"transport.urls: the hub does not relay for this island: {error}"
+        if error.kind == "forbidden" and not self._token_path:
+            return WrongToken(f"{sentence}; {token_remedy('', island)}")
+        return HubRefusal(sentence)
 
     def _on_reply(self, statuses: dict[int, Status]) -> None:
         """Handle the statuses that a remote inbox lists."""

@@ -61,6 +61,9 @@ class Mailbox(ABC):
     def raise_if_other_release(self) -> None:  # noqa: B027 - a hub refuses other releases by itself
         """Raise OtherRelease if an island of another release is present, because it may be training."""
 
+    def raise_if_other_token(self, *, has_trained: bool) -> None:  # noqa: B027 - a hub refuses those by itself
+        """Raise WrongToken if an island with another token is present. With ``has_trained``, only if it has done so."""
+
     def is_hub_down(self) -> bool:
         """Return whether the messages go through a hub that does not respond."""
         return False

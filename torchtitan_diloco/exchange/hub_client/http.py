@@ -31,6 +31,7 @@ from torchtitan_diloco.net.http_client import (
     make_client,
     route_to,
 )
+from torchtitan_diloco.net.hub_auth import HubAuth
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.rate_limit import TokenBucket
@@ -126,12 +127,13 @@ class HubLink:
         self._lock = threading.Lock()
         headers = {RUN: as_header(run_id), ISLAND: str(member.island), INCARNATION: member.incarnation}
         self._token_file = TokenFile(config.token_file)
+        auth = HubAuth(self._token_file, self._urls)
         trusted = client_context(config.ca_file)
 
         def client(connections: int, timeout_s: float, direct: bool = False) -> httpx.Client:
             timeout = httpx.Timeout(timeout_s, connect=CONNECT_S)
             transport = DirectTransport(trusted, 1) if direct else None
-            return make_client(self._urls, headers, trusted, connections, timeout, transport)
+            return make_client(self._urls, headers, trusted, connections, timeout, transport, auth=auth)
 
         self._messages = ClientPool(partial(client, SERVERS, REQUEST_S))
         # Heartbeats have their own connections, or payloads on a congested link would get the island dropped.
@@ -237,8 +239,7 @@ class HubLink:
         self, at: int, client: ClientPool, method: str, path: str, **arguments: Any
     ) -> httpx.Response:
         url = self._urls[at % len(self._urls)]
-        if token := self._token_file.token:
-            arguments["headers"] = {**arguments.get("headers", {}), "authorization": f"Bearer {token}"}
+        token = self._token_file.token
         if self._is_lost:  # only a new connection looks up the hub's name again
             arguments["headers"] = {**arguments.get("headers", {}), "connection": "close"}
         if path.startswith(":"):  # of another process on the hub's machine

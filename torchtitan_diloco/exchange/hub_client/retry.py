@@ -7,8 +7,9 @@ For an island that was accepted earlier the hub must have changed, so the island
 import logging
 from collections.abc import Callable
 
-from torchtitan_diloco.errors import HubRefusal, HubUnavailable, OtherDefaults, UserError
+from torchtitan_diloco.errors import HubRefusal, HubUnavailable, OtherDefaults, UserError, WrongToken
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_auth import token_remedy
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.runtime import time
 
@@ -60,6 +61,8 @@ class RetryPolicy:
         # An evicted or replaced incarnation is never accepted again, so even a member does not wait.
         if refusal.kind == "unseated":
             raise UserError(sentence) from refusal
+        if not member and refusal.kind == "forbidden" and not self._token_file:
+            raise WrongToken(sentence) from refusal
         if not member:
             raise HubRefusal(sentence) from refusal
         advice = REVOKED if refusal.kind == "forbidden" else "; restart the hub with its previous settings"
@@ -92,7 +95,7 @@ class RetryPolicy:
         if refusal.kind == "forbidden":
             return (
                 f"transport.token_file ({self._token_file or 'which is empty'}): the hub does not let island {self._island} "
-                f"in: {refusal}; give the file with the token that hub.tokens has for island-{self._island}"
+                f"in: {refusal}; {token_remedy(self._token_file, self._island)}"
             )
         sentence = f"the hub refuses island {self._island}: {refusal}"
         if refusal.kind != "other_run":

@@ -6,10 +6,10 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 
-from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.listening import is_loopback
-from torchtitan_diloco.net.auth_tokens import OPERATOR, READER, digest, proof_of
+from torchtitan_diloco.net.auth_tokens import OPERATOR, OWNER, READER, account_digests, digest, proof_of
 from torchtitan_diloco.net.errors import Busy, RequestError
+from torchtitan_diloco.net.hub_auth import client_proof, server_proof
+from torchtitan_diloco.net.run_key import matches
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +26,10 @@ OPERATORS = frozenset({OPERATOR})
 
 
 class Access:
-    """Access control. ``tokens`` maps names to digests (see ``auth_tokens.read_tokens``); None allows every request."""
+    """Access control. ``tokens`` maps names to digests (see ``auth_tokens.hub_digests``).
+
+    None allows every request. It is for simulations, and no command serves with it.
+    """
 
     def __init__(
         self, tokens: Mapping[str, bytes] | None = None, now: Callable[[], float] = time.monotonic
@@ -40,15 +43,15 @@ class Access:
 
     def admits(self, island: int) -> bool:
         """Return whether an island has a token, or needs none."""
-        return self._tokens is None or f"island-{island}" in self._tokens
+        return self._tokens is None or not self._tokens.keys().isdisjoint({OWNER, f"island-{island}"})
 
-    def require_loopback(self, host: str) -> None:
-        """Raise UserError if a hub without tokens would listen beyond loopback."""
-        if self._tokens is None and not is_loopback(host):
-            raise UserError(
-                f"hub.bind = {host}: beyond loopback a hub needs hub.tokens, or any client could read and "
-                "change the run; set hub.tokens, or bind 127.0.0.1 and connect islands through `ssh -L`"
-            )
+    def answer(self, challenge: str, proof: str, peer: str) -> str:
+        """Prove to a client that this server holds its token; see ``net.hub_auth``. Raises as ``check`` does."""
+        for key in (self._tokens or account_digests()).values():
+            if matches(proof, client_proof(key, challenge)):
+                return server_proof(key, challenge)
+        self._count(_network(peer))
+        raise RequestError("forbidden", "the hub does not know this token")
 
     def check(self, who: frozenset[str], island: str | None, authorization: str | None, peer: str) -> None:
         """Authorize a request from address ``peer``. ``who`` lists the allowed names; if empty, only ``island`` is allowed.
@@ -65,7 +68,7 @@ class Access:
         if name is None:
             self._count(_network(peer))
             raise RequestError("forbidden", "the hub does not know this token")
-        if name not in (who or {f"island-{island}"}):
+        if name != OWNER and name not in (who or {f"island-{island}"}):
             asked = (
                 f"act as island {island}"
                 if not who
@@ -77,8 +80,8 @@ class Access:
         """Verify that a spool message's sender knows the island's token, which is never written to the spool."""
         if self._tokens is None:
             return True
-        key = self._tokens.get(f"island-{island}")
-        return key is not None and hmac.compare_digest(proof_of(key, data).encode(), proof.encode())
+        key = self._tokens.get(f"island-{island}") or self._tokens.get(OWNER)
+        return key is not None and matches(proof, proof_of(key, data))
 
     def _count(self, source: str) -> None:
         """Count a wrong token. Raises Busy above the limit."""

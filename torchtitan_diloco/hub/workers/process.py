@@ -19,7 +19,7 @@ from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.service import WorkerService
 from torchtitan_diloco.listening import bind, url_of
-from torchtitan_diloco.net.auth_tokens import read_secret, read_tokens
+from torchtitan_diloco.net.auth_tokens import hub_digests, read_secret
 from torchtitan_diloco.net.tls import check_certificate, client_context
 from torchtitan_diloco.observe.logs import log_to_stderr
 from torchtitan_diloco.process import die_with_parent
@@ -70,8 +70,7 @@ class WorkerServer:
 
     def __init__(self, place: WorkerEndpoint, secret: str) -> None:
         """Raises UserError."""
-        access = Access(read_tokens(place.tokens) if place.tokens else None)
-        access.require_loopback(place.host)
+        access = Access(hub_digests(place.tokens))
         check_certificate(place.cert, place.key)
         setting = place.setting or f"hub.bind = {place.host}:{place.port}"
         self._socket = ListeningSocket(bind(place.host, place.port, setting))

@@ -9,6 +9,7 @@ import torch
 from starlette.requests import Request
 from starlette.responses import Response
 
+from tests.helpers.access import KEY
 from tests.helpers.garbage_collector import gc_disabled
 from torchtitan_diloco.exchange.gloo import control_plane
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer, PeerClient
@@ -59,10 +60,11 @@ def commit(state: OuterState) -> None:
 
 
 def test_peers_of_a_run_of_any_name_know_one_another() -> None:
+    ticket = KEY.ticket("größe ", Member(0, "first"))
     server = ControlServer(
-        "127.0.0.1", 0, "größe ", {"a": 1}, lambda sender, message: None, Exchange().first_with
+        "127.0.0.1", 0, ticket, {"a": 1}, lambda sender, message: None, Exchange().first_with
     )
-    with PeerClient(server.url, "größe ", 5.0) as peer:
+    with PeerClient(server.url, ticket, 5.0) as peer:
         assert peer.settings()[0] == {"a": 1}
     server.close()
 

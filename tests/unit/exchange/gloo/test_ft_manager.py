@@ -8,6 +8,7 @@ import pytest
 import torch
 from torchft.process_group import ProcessGroupGloo
 
+from tests.helpers.access import KEY
 from tests.helpers.replicas import TIMEOUT_S, lighthouse
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
@@ -47,6 +48,7 @@ def open_links(address: str, island: int, ranks: int) -> list[ManagedLockstep]:
             island=IslandConfig(id=island),
             lighthouse=LighthouseConfig(address=address, heartbeat_interval_s=0.1),
             timeout_s=TIMEOUT_S,
+            key=KEY,
             held=held,
         )
         for rank in range(ranks)

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.helpers.access import KEY
 from torchtitan_diloco.exchange.gloo import membership
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, newest
 from torchtitan_diloco.runtime import time
@@ -47,7 +48,7 @@ def members(clock: list[float]) -> Membership:
     assert time.monotonic() == clock[0]
     members = Membership(
         "http://127.0.0.1:1", peer(0), heartbeat_interval_s=1.0, quorum_interval_s=1.0, on_change=lambda view: None,
-        hold_s=5.0,
+        hold_s=5.0, key=KEY,
     )  # fmt: skip
     assert quorum(members, 7, peer(0), peer(1))
     members.peers = [peer(0), peer(1)]

@@ -146,6 +146,8 @@ class GossipMembership:
         try:
             while not self._wait(can_start, min(CHECK_S, deadline - time.monotonic())):
                 mailbox.raise_if_other_release()
+                if not saved_round:
+                    mailbox.raise_if_other_token(has_trained=True)
                 count = f"{len(self._candidates())} of {config.num_islands} islands are present"
                 if can_start(overdue=True):
                     self.obstacle = self._absent_leader(saved_round)
@@ -154,12 +156,14 @@ class GossipMembership:
                 if time.monotonic() > deadline:
                     if not self.obstacle:
                         break
+                    mailbox.raise_if_other_token(has_trained=False)
                     stop = HubUnavailable if mailbox.is_hub_down() else Resumable
                     raise stop(f"the run did not start within lighthouse.patience_s: {self.obstacle}")
         finally:
             self.obstacle = ""
         if not self._members():
             mailbox.raise_if_other_release()
+            mailbox.raise_if_other_token(has_trained=True)
         candidates = self._members() or self._candidates()
         self._raise_if_other_defaults()
         for peer in candidates:

@@ -9,6 +9,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.collectives import Lockstep
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.net.torchft_support import import_failure, interface_problem
 
 
@@ -28,6 +29,7 @@ def open_lockstep(
         raise UserError(problem)
     from torchtitan_diloco.address import advertised, route_to
     from torchtitan_diloco.exchange.gloo.data_plane import serve_store
+    from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
     from torchtitan_diloco.listening import bind
 
     device_group = _nccl_group(transport.exchange_timeout_s) if transport.all_reduce == "nccl" else None
@@ -40,7 +42,7 @@ def open_lockstep(
             return route_to(lighthouse.address, like=host)
         return host
 
-    def link(store: str, host: str, held: object = None) -> Lockstep:
+    def link(store: str, host: str, key: RunKey, held: object = None) -> Lockstep:
         return ManagedLockstep(
             held=held,
             device_group=device_group,
@@ -51,11 +53,12 @@ def open_lockstep(
             listen=own_address(host),
             island=island,
             lighthouse=lighthouse,
+            key=key,
             timeout_s=transport.exchange_timeout_s,
         )
 
     mine: Lockstep | None = None
-    where: tuple[str, str] | UserError | None = None
+    where: tuple[str, str, RunKey] | UserError | None = None
     if group.is_gateway:  # the others find its ManagerServer through the store
         try:
             if not lighthouse.address:
@@ -63,10 +66,12 @@ def open_lockstep(
                     "lighthouse.address is empty: start one with `torchtitan-diloco lighthouse` and give its address "
                     "(http://HOST:PORT)"
                 )
+            key = RunKey.of(transport)
+            require_no_other_token(lighthouse, key)
             host = advertised(island.advertise, lighthouse.address)
             held, store = serve_store(host, island.port, timedelta(seconds=transport.exchange_timeout_s))
-            mine = link(store, host, held)
-            where = store, host
+            mine = link(store, host, key, held)
+            where = store, host, key
         except UserError as error:
             where = error
         except Exception as error:  # noqa: BLE001 - TorchFT's have many types, and every rank must learn of it

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.errors import OtherDefaults, OtherRelease, Resumable, UserError
+from torchtitan_diloco.errors import OtherDefaults, OtherRelease, Resumable, UserError, WrongToken
 from torchtitan_diloco.exchange.collectives import Lockstep, first_line
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.replica import Replica
@@ -147,10 +147,11 @@ class Quorum:
         verdict = self._group.broadcast(self._gather_records() if self._group.is_gateway else None)
         if isinstance(verdict, str):
             return self._abort_group(verdict)
-        if isinstance(verdict, OtherRelease):
+        if isinstance(verdict, OtherRelease | WrongToken):
             if not self._known:
                 raise verdict
-            return f"an island of another release to leave ({verdict})"
+            differs = "release" if isinstance(verdict, OtherRelease) else "token"
+            return f"an island of another {differs} to leave ({verdict})"
         me = [record.incarnation for record in verdict.records].index(self._setup.incarnation)
         if defaults := defaults_for(verdict.records[me], verdict.records):
             raise OtherDefaults(defaults)
@@ -182,13 +183,14 @@ class Quorum:
         problem = ""
         try:
             self.link.connect()
+            self.link.authenticate()
             self.link.connect_devices()
-        except RuntimeError as error:
+        except (RuntimeError, WrongToken) as error:
             problem = str(error) or first_line(error)  # NCCL gives its cause in the later lines
         problems = self._group.all_gather(problem)
         return next(filter(None, problems), "")
 
-    def _gather_records(self) -> Election | OtherRelease | str:
+    def _gather_records(self) -> Election | OtherRelease | WrongToken | str:
         """Gather the records on the gateway. Return the election, or the reason why there is none."""
         try:
             self.link.connect()  # other ranks connect once each is known to have a peer
@@ -196,8 +198,11 @@ class Quorum:
             greetings = self.link.gather(greeting(record, is_training=bool(self._known)))
             if mismatch := mismatch_in(greetings, record.island):
                 return mismatch
+            self.link.authenticate()
             records = self.link.gather(json.dumps(record.to_json()).encode())
             return elect([Record.from_json(json.loads(r)) for r in records], self._setup.config.num_islands)
+        except WrongToken as error:
+            return error
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
             return first_line(error)
 
