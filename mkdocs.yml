@@ -82,6 +82,7 @@ nav:
       - HSDP with a Lighthouse: guides/lighthouse.md
       - Hub: guides/hub.md
       - Spool: guides/spool.md
+      - Access: guides/access.md
       - Slurm: guides/slurm.md
       - Spot instances: guides/spot.md
       - Change a running run: guides/changes.md

@@ -15,6 +15,7 @@ from typing import Any
 import psutil
 
 from harness.events import events
+from torchtitan_diloco.launcher.command import TORCHRUN
 
 REPO = Path(__file__).parents[1]
 QUICKSTART = REPO / "train_configs" / "quickstart.toml"
@@ -152,10 +153,10 @@ class RunFolder:
 
     def trainers(self, island: int) -> list[psutil.Process]:
         """Ranks of the island, without their torchrun."""
-        return [p for p in self._of_island(island) if "torch.distributed.run" not in p.cmdline()]
+        return [p for p in self._of_island(island) if not _is_torchrun(p)]
 
     def torchrun(self, island: int) -> psutil.Process:
-        (found,) = [p for p in self._of_island(island) if "torch.distributed.run" in p.cmdline()]
+        (found,) = [p for p in self._of_island(island) if _is_torchrun(p)]
         return found
 
     def _of_island(self, island: int) -> list[psutil.Process]:
@@ -316,3 +317,7 @@ class HandStarted(RunFolder):
         for process in self.processes():
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
+
+
+def _is_torchrun(process: psutil.Process) -> bool:
+    return not {"torch.distributed.run", TORCHRUN}.isdisjoint(process.cmdline())

@@ -7,6 +7,7 @@ import mmap
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from secrets import token_hex
@@ -131,17 +132,19 @@ def write_whole(
     pieces: Iterable[bytes | memoryview],
     final: Callable[[], Path] | None = None,
     direct: bool = False,
+    mode: int = 0o666,
 ) -> None:
     """Replace a file atomically and flush it to disk. ``final`` gives another path, once the pieces are written.
 
     ``direct`` bypasses the page cache where the file system allows it. That saves most of the CPU time of a large file.
+    The file has ``mode``, less the umask, from its first byte on.
 
     Raises OSError. The old file is then intact, unless only the flush of the folder failed.
     """
     # Use a random name: concurrent writers may be threads, or have the same pid on different machines.
     unfinished = path.with_name(f".{path.name}.{token_hex(8)}")
     try:
-        with open(unfinished, "wb") as file:
+        with open(unfinished, "wb", opener=partial(os.open, mode=mode)) as file:
             for piece in _write_direct(file.fileno(), pieces) if direct else pieces:
                 file.write(piece)
             file.flush()

@@ -99,13 +99,6 @@ def choose_interface() -> None:
         os.environ["GLOO_SOCKET_IFNAME"] = interface_between_nodes(os.environ["MASTER_ADDR"])
 
 
-def find_token(resolved: Resolved) -> None:
-    """Make the account's token if the island needs it."""
-    config = resolved.config
-    if not (config.semi_sync.traits.standalone or config.transport.token_file):
-        fall_back_to(config.job.dump_folder)
-
-
 def find_lighthouse(resolved: Resolved, folder: Path | None = None) -> None:
     """Follow a Lighthouse that has moved, and raise UserError early if an unfinished island cannot reach it.
 
@@ -355,7 +348,8 @@ class IslandProcess:
                 require_callbacks(names)
             self._callbacks = Callbacks(names, folder)
         require_allocated_gpus()
-        find_token(resolved)
+        if resolved.config.uses_account_token:
+            fall_back_to(resolved.config.job.dump_folder)
         find_lighthouse(resolved, folder)
         if self._lease is not None:
             say("\n  ".join(["timeouts:", *timeouts(resolved.config)]))

@@ -168,17 +168,13 @@ def serve(read: Callable[[], Run], options: Status) -> None:
 
     import uvicorn
     from starlette.applications import Starlette
-    from starlette.requests import Request
-    from starlette.responses import Response
-    from starlette.routing import Route
 
     from torchtitan_diloco.hub.http.auth import Access
-    from torchtitan_diloco.hub.http.challenge import answer_challenge
+    from torchtitan_diloco.hub.http.challenge import challenge_route
     from torchtitan_diloco.hub.http.dashboard import dashboard_routes
     from torchtitan_diloco.listening import bind, url_of
     from torchtitan_diloco.net.account_tokens import READ_ONLY, account_token
     from torchtitan_diloco.net.auth_tokens import READER, account_digests
-    from torchtitan_diloco.net.hub_auth import ROUTE
 
     host, _, port = options.bind.rpartition(":")
     host, setting = host.strip("[]"), f"--bind {options.bind}"
@@ -191,11 +187,8 @@ def serve(read: Callable[[], Run], options: Status) -> None:
         login = account_token(READ_ONLY)
         access = Access(account_digests())
 
-    async def prove(request: Request) -> Response:
-        return answer_challenge(access, request)
-
     routes = dashboard_routes(lambda: asyncio.to_thread(read), access, options.interval)
-    app = Starlette(routes=[*routes, Route(ROUTE, prove)])
+    app = Starlette(routes=[*routes, challenge_route(access)])
     config = uvicorn.Config(app, log_level="warning", access_log=False, proxy_headers=False, ws="none")
     with bind(host, int(port), setting) as socket:
         print(f"dashboard at {url_of(host, socket.getsockname()[1])}", flush=True)

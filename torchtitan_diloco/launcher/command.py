@@ -10,6 +10,9 @@ from torchtitan_diloco.observe.events import INCARNATION, TOGETHER
 from torchtitan_diloco.process import LAUNCHER_PID
 
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
+TORCHRUN = "torchtitan_diloco.launcher.torchrun"
+BACKEND = "loopback"
+"""The rendezvous backend that the module ``TORCHRUN`` adds."""
 
 # TORCHFT_* overrides TorchFT's arguments and PET_* sets torchrun options. Remove them so that each setting has one source.
 _REMOVED_PREFIXES = ("TORCHFT_", "PET_", "TORCHELASTIC_")
@@ -39,10 +42,9 @@ def trainer_arguments(launch: Launch) -> list[str]:
 def torchrun_command(launch: Launch) -> list[str]:
     """One torchrun world on loopback that never restarts by itself: a restarted island is a new incarnation."""
     return [
-        *(sys.executable, "-m", "torch.distributed.run"),
+        *(sys.executable, "-m", TORCHRUN),
         *("--nnodes", "1", "--nproc-per-node", str(launch.ranks), "--max-restarts", "0"),
-        # With port 0 torchrun picks a free port, so concurrent runs do not collide.
-        *("--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"),
+        *("--rdzv-backend", BACKEND, "--local-addr", "127.0.0.1"),
         *("--rdzv-id", f"{launch.run_id}-{launch.incarnation}"),
         *("-m", "torchtitan_diloco.train", *trainer_arguments(launch)),
     ]

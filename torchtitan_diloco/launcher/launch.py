@@ -254,6 +254,10 @@ def _prepare_folder(
 def _config_text(request: Request) -> str:
     """Return the islands' config.toml. It omits unset `DEVICE_DEFAULTS`, which would count as the user's choice."""
     document = tomli.loads(to_toml(request.config))
+    # These can hold secrets, and no process that reads this copy uses them.
+    del document["alerts"]["command"]
+    for table in (document, *document.get("islands", ())):
+        table.get("slurm", {}).pop("setup", None)
     for key in request.defaulted.intersection(DEVICE_DEFAULTS):
         section, name = key.split(".")
         del document[section][name]

@@ -8,6 +8,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.net.auth_tokens import require_files
 from torchtitan_diloco.net.reachability import missing_rendezvous, needs_hub
+from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.preflight.disk_space import disk_space_probe, purge_probe
 from torchtitan_diloco.preflight.fabric import site_fabric_probes
 from torchtitan_diloco.preflight.memory import site_memory_probes
@@ -83,6 +84,8 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
     transport = Probe("transport", "out", kind, forward, joins)
     yield transport
     if not needs_hub(config):
+        if config.transport.token_file and not config.semi_sync.traits.standalone:
+            yield _token_probe(config)
         return
     if transport_traits(kind).hub_files:
         yield from spool_probes(replace(config, transport=replace(config.transport, kind=kind)))
@@ -95,3 +98,14 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
     files = Probe("hub: files", "here", config.transport.token_file or config.transport.ca_file, "", secrets)
     if files.place:
         yield files
+
+
+def _token_probe(config: RunConfig) -> Probe:
+    """Check the file of the token that the islands at a Lighthouse share."""
+
+    def check(until: float) -> list[Row]:
+        RunKey.of(config.transport)
+        return [probe.row("ok", "it is readable")]
+
+    probe = Probe("token", "here", config.transport.token_file, "", check)
+    return probe

@@ -90,7 +90,8 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     if problems := problems or list(broken_transport(config, sites)):
         raise UserError("\n".join(f"island {island}: {problem}" for problem in problems))
 
-    folder, lines, options = SiteFolder("direct"), [], ""
+    folder, lines = SiteFolder("direct"), []
+    setup: list[str] = []
     for key, name in credentials.items():
         if not (path := getattr(transport, key)):
             written[key] = name
@@ -103,19 +104,19 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     elif profile and profile.site.proxy:
         folder.route = "through the site's proxy"
     elif profile and profile.site.network == "login":
-        forward, options = _forward(config, folder)
+        forward, setup = _forward(config, folder)
         lines += forward
     name = run.path.name
     chain = "" if config.slurm.requeue else f" --chain {CHAIN}"
     place = f" --site={shlex.quote(site)}" if site else ""
-    submit = f"{PROGRAM} slurm submit {path_argument(name)}{place} --island {island}{chain}{options}"
+    submit = f"{PROGRAM} slurm submit {path_argument(name)}{place} --island {island}{chain}"
     title = f"Island {island} of run {config.job.name}. Type these commands in this folder, on a login node."
     lines.insert(
         0, "# Repeat them at any time to start what is missing, and to give queued jobs an edited file."
     )
     folder.route = f"{site}, {folder.route}" if site else folder.route
     folder.files = {
-        name: _finished(run, island, written),
+        name: _finished(run, island, written, setup),
         COMMANDS: "".join(
             f"{line}\n" for line in (*_data_commands(run, config), _comment(title), *lines, submit)
         ),
@@ -204,8 +205,8 @@ def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) ->
     return [_comment(f"The folder {spool} (transport.dir) needs a mirror to the hub (docs/guides/spool.md).")]
 
 
-def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], str]:
-    """Return the lines that start a forwarder, and the options of `slurm submit` that make jobs use it."""
+def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], list[str]]:
+    """Return the lines that start a forwarder, and the lines of slurm.setup that make jobs use it."""
     hub, urls = config.hub, [urlsplit(url) for url in config.transport.urls]
     if any(url.scheme != "https" for url in urls) or (hub.workers and not hub.worker_port):
         raise UserError(
@@ -216,25 +217,28 @@ def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], str]:
     places += [(url.hostname or "", hub.worker_port + i) for url in urls for i in range(hub.workers)]
     targets = ",".join(dict.fromkeys(url_of(*place, "https") for place in places))
     folder.route = "through a login node"
-    lines, port, options = [], str(FORWARD_PORT), ""
+    lines, port, setup = [], str(FORWARD_PORT), []
     if proxies := re.findall(r"HTTPS_PROXY=[\"']?(?:http://)?([^\s\"'/]*)", "\n".join(config.slurm.setup)):
         host, _, port = proxies[-1].rpartition(":")
         if not port.isdecimal():  # a proxy that the user runs in another way
-            return [], ""
+            return [], []
         lines.append(_comment(f"Jobs look for the forwarder on {host} (slurm.setup), so start it there."))
     else:
-        # The option replaces the file's lines, so it repeats them.
-        options = "".join(f" {shlex.quote(f'--slurm.setup={line}')}" for line in config.slurm.setup)
         # Each job reads the file, so that queued jobs follow a forwarder that has moved to another login node.
-        options += f" '--slurm.setup=export HTTPS_PROXY=$(cat {ADDRESS_FILE})'"
-    return [*lines, REBOOT, f"{PROGRAM} forward --detach --port {port} {shlex.quote(targets)} &&"], options
+        setup.append(f"export HTTPS_PROXY=$(cat {ADDRESS_FILE})")
+    return [*lines, REBOOT, f"{PROGRAM} forward --detach --port {port} {shlex.quote(targets)} &&"], setup
 
 
-def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
-    """Return the run's file with the island's ``transport`` settings. Its paths stay as written, for the site to expand."""
+def _finished(run: Resolved, island: int, transport: dict[str, str], setup: list[str]) -> str:
+    """Return the run's file with the island's ``transport`` settings, and with ``setup`` added to slurm.setup.
+
+    Its paths stay as written, for the site to expand.
+    """
     document: dict[str, Any] = tomli.loads(run.path.read_text("utf-8-sig"))
     document.setdefault("job", {})["name"] = run.config.job.name
     document.setdefault("transport", {}).update(transport)
+    if setup:
+        document.setdefault("slurm", {}).setdefault("setup", []).extend(setup)
     if run.config.semi_sync.num_islands < len(
         run.config.islands
     ):  # the hub's state may have supplied the number

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.parsing.toml_changes import changed_keys
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import UserError, WrongToken, unwritable
+from torchtitan_diloco.net.account_tokens import account_token
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.slurm import client, trial
 from torchtitan_diloco.slurm.client import Queued
@@ -29,6 +30,7 @@ from torchtitan_diloco.slurm.queued_scripts import (
     leave_newer,
     next_script,
     options,
+    protect_copies,
     read_text,
     spares_successors,
     updates,
@@ -225,10 +227,14 @@ class Chain:
     def _prepare_folder(self, jobs: Sequence[Queued], stale: Sequence[str]) -> None:
         """Create the folder of the logs, without which no job starts, and remove the ``stale`` files."""
         was_deleted = jobs and not self._logs.is_dir()
+        if self._job.config.uses_account_token:
+            with suppress(WrongToken):  # the job then keeps a token in the dump folder
+                account_token()  # a compute node may not be able to write it
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
             queued = self._all_jobs()
             forget_others(self._logs, queued)
+            protect_copies(self._logs)
             note_clusters(self.folder, [self._cluster, *(job.cluster for job in queued)])
             for name in stale:
                 (self.folder / name).unlink(missing_ok=True)

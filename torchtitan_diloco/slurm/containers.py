@@ -14,6 +14,7 @@ from torchtitan_diloco.config.parsing.expansion import (
     path_items,
 )
 from torchtitan_diloco.config.parsing.shell_words import double_quoted, expand
+from torchtitan_diloco.net.account_tokens import FOLDER
 from torchtitan_diloco.slurm.job import Job
 
 ADD_MOUNT = r"""# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well.
@@ -106,6 +107,9 @@ def container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
     yield ADD_MOUNT
     for word, create in dict.fromkeys([Mount('"$PWD"'), *mounts]):
         yield f"add_mount {word}{' create' * create}"
+    if job.config.uses_account_token:  # a container may have no home folder, or a new one each time
+        yield f"export {FOLDER}=${{{FOLDER}:-${{XDG_CONFIG_HOME:-$HOME/.config}}/torchtitan-diloco}}"
+        yield f'add_mount "${FOLDER}"'
     each = 'for path in "${binds[@]}" "${mounts[@]}"; do'
     if site.container == "apptainer":
         gpu = {"cuda": " --nv", "rocm": " --rocm", "none": ""}[site.accelerator]

@@ -28,6 +28,8 @@ TAKE_NEWER = (
     "fi",
     "",
 )
+PRIVATE = 0o600
+"""The mode of each copy of a script or of the run's file, because slurm.setup can hold secrets."""
 DRAINED = "drained"
 EXTENDED = "extended"
 USED = "used"
@@ -137,8 +139,14 @@ def spares_successors(logs: Path, job: client.Queued) -> bool:
 def leave_newer(logs: Path, job: client.Queued, script: str) -> None:
     """Make a job run this script from its next start. Raises OSError."""
     file = logs / f"{job.number}.next"
-    write_whole(file, [script.encode(errors="surrogateescape")])
-    file.chmod(0o600)  # the lines of slurm.setup can hold secrets
+    write_whole(file, [script.encode(errors="surrogateescape")], mode=PRIVATE)
+
+
+def protect_copies(logs: Path) -> None:
+    """Make the copies of the run's file private that the jobs of releases up to 0.9.0 have left."""
+    for file in logs.glob("[0-9]*.toml"):
+        with suppress(OSError):  # it may belong to a colleague who has submitted before
+            file.chmod(PRIVATE)
 
 
 def forget_others(logs: Path, jobs: Iterable[client.Queued]) -> None:

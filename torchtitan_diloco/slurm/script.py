@@ -112,6 +112,7 @@ def script_of(
         *head(job, comments, settings, run_mounts(job, written_paths or {})),
         "",
         "config=$folder/logs/$SLURM_JOB_ID.toml",
+        '(umask 077; : >>"$config") 2>/dev/null # slurm.setup can hold secrets',
         f"cat >\"$config\" <<'{end}' || config=''",
         text.rstrip("\n"),
         end,

@@ -12,6 +12,7 @@ import tomli_w
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.account_tokens import create_token
 
 _COMMENT = re.compile(r'\s# ([^"]*)$')
 _OTHER_OUTPUT = "choose another file with --output"
@@ -24,6 +25,7 @@ class Draft:
         output: The TOML file to write.
         command: The shell lines that run it.
         files: The contents of other files that it needs, such as a new tokenizer's.
+        token: Where to make the run's token, unless that file exists.
         remarks: Lines that tell the user what was found and chosen.
     """
 
@@ -32,6 +34,7 @@ class Draft:
         self.output = output
         self.command = lines[0].removeprefix("# ")
         self.files: dict[Path, str] = {}
+        self.token: Path | None = None
         self.remarks: list[str] = []
         self._recipe = recipe
         self._document = tomllib.loads(recipe)
@@ -113,6 +116,11 @@ class Draft:
                     raise already_exists(path, remedy) from None
                 except OSError as error:
                     raise UserError(f"cannot write {path}: {error.strerror}; {remedy}") from None
+            if self.token is not None:
+                try:
+                    create_token(self.token)
+                except OSError as error:
+                    raise UserError(f"cannot write {self.token}: {error.strerror}; {remedy}") from None
             undo.pop_all()
 
 

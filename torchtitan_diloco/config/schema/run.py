@@ -136,6 +136,11 @@ class RunConfig:
         return self.table_ids or range(self.semi_sync.num_islands)
 
     @property
+    def uses_account_token(self) -> bool:
+        """Whether the island meets others, and names no token for that."""
+        return not (self.semi_sync.traits.standalone or self.transport.token_file)
+
+    @property
     def hub_holds_model(self) -> bool:
         """Whether a hub has the global model, and so keeps milestones of its own."""
         return self.transport.traits.uses_hub and self.semi_sync.traits.shared_anchor

@@ -266,13 +266,6 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 "set milestones.island",
             )
         )
-    if any("://" in word for word in c.alerts.command):
-        found.append(
-            Finding(
-                "alerts.command: holds a URL, which is copied with the configuration",
-                "if it is a secret, move it into a script",
-            )
-        )
     if c.alerts.has_receiver and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
         found.append(
             Finding(

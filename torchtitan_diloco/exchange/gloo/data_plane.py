@@ -9,15 +9,14 @@ from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
 
 from torchtitan_diloco.address import in_shared_family, split_address
 from torchtitan_diloco.exchange.gloo.process_group import make_group_class
 from torchtitan_diloco.exchange.peer.effects import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
-from torchtitan_diloco.listening import bind, bracketed
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.run_key import RunKey
+from torchtitan_diloco.net.tcp_store import serve_store
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
@@ -46,25 +45,6 @@ class _Receive(NamedTuple):
     connection: tuple[int, int]
     work: Any
     nbytes: int
-
-
-def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore, str]:
-    """Return a store that listens only on ``host`` while referenced, and its address. Port 0 selects a free port."""
-    # A socket of our own, which the store takes over: TCPStore by itself listens on every interface.
-    listener = bind(host, port)
-    port = listener.getsockname()[1]
-    # PyTorch 2.16 has only libuv, and warns about this argument.
-    older_backend: dict[str, Any] = {"use_libuv": False} if torch.__version__ < "2.16" else {}
-    store = dist.TCPStore(
-        host,
-        port,
-        is_master=True,
-        wait_for_workers=False,
-        master_listen_fd=listener.detach(),
-        timeout=timeout,
-        **older_backend,
-    )
-    return store, f"{bracketed(host)}:{port}"
 
 
 def _arrived(receives: Iterable[_Receive]) -> int:

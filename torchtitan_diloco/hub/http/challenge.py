@@ -1,9 +1,11 @@
 """The route by which a server proves that it holds a client's token. ``net.hub_auth`` is the client's side."""
 
 import math
+from collections.abc import Callable, Mapping
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.hub.http.auth import Access
@@ -13,7 +15,18 @@ from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.protocol import PROTOCOL
 
 
-def answer_challenge(access: Access, request: Request) -> Response:
+def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = dict) -> Route:
+    """Build the route. ``headers`` returns those that the server adds to every response."""
+
+    async def answer(request: Request) -> Response:
+        response = _answer(access, request)
+        response.headers.update(headers())
+        return response
+
+    return Route("/proof", answer)
+
+
+def _answer(access: Access, request: Request) -> Response:
     headers = request.headers
     peer = request.client.host if request.client else ""
     try:

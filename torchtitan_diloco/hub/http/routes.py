@@ -26,11 +26,10 @@ from starlette.types import Receive, Scope, Send
 from torchtitan_diloco.errors import OtherRelease, Resumable, UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, SPOOL, Access
-from torchtitan_diloco.hub.http.challenge import answer_challenge
+from torchtitan_diloco.hub.http.challenge import challenge_route
 from torchtitan_diloco.hub.http.status import status_of
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.net import hub_auth
 from torchtitan_diloco.net.errors import Busy, Kind, RequestError
 from torchtitan_diloco.net.http_body import (
     body_of,
@@ -143,7 +142,7 @@ class Service:
                 Route(path, partial(self._answer, handler, who), methods=[how])
                 for how, path, handler, who in [*((*route, ISLANDS) for route in routes), *others]
             ]
-            + [Route(hub_auth.ROUTE, self._prove)],
+            + [challenge_route(self.access, lambda: {EPOCH: str(hub.run.store.epoch)})],
             lifespan=self._lifespan,
             exception_handlers={HTTPException: self._no_endpoint},
         )
@@ -202,11 +201,6 @@ class Service:
         except (Fenced, Resumable, UserError, OSError) as error:  # nothing can be made durable any more
             self._stop(error)
             response = problem(str(error), "broken", 503)
-        response.headers[EPOCH] = str(self.hub.run.store.epoch)
-        return response
-
-    async def _prove(self, request: Request) -> Response:
-        response = answer_challenge(self.access, request)
         response.headers[EPOCH] = str(self.hub.run.store.epoch)
         return response
 

@@ -51,6 +51,8 @@ def build(recipe: Draft, inputs: Inputs) -> Draft:
         draft.remarks.append(
             f"Downloads: {', '.join(closed)} cannot reach the internet, so copy the files there."
         )
+    if token := draft.get("transport.token_file"):
+        draft.token = draft.output.parent / token
     _add_next_commands(draft, inputs, downloads)
     return draft
 
@@ -84,7 +86,7 @@ def _site_commands(draft: Draft, inputs: Inputs, island: int) -> list[str]:
     shown = [
         path.relative_to(home) if path.is_relative_to(home) else path for path in profiles if path.exists()
     ]
-    files = ", ".join([draft.output.name, *map(str, shown)])
+    files = ", ".join([draft.output.name, draft.get("transport.token_file"), *map(str, shown)])
     return [
         f"# Only at {inputs.sites[island]}, which is island {island}, with {files}:",
         f"{PROGRAM} slurm submit {name} --island {island} --chain {CHAIN}",

@@ -18,6 +18,7 @@ from torchtitan_diloco.starting.draft import Draft
 from torchtitan_diloco.starting.inputs import Inputs
 
 HUB_PORT = 29520
+TOKEN = "run.token"
 LIGHTHOUSE_PORT = 29510
 HOST = "your-host.example.org"
 ACCOUNT = "YOUR_ACCOUNT"
@@ -42,6 +43,7 @@ def add_transport(draft: Draft, inputs: Inputs, profiles: Sequence[Profile]) -> 
     # TorchFT, which has the Lighthouse's client, has wheels only for x86-64.
     if all(each.site.network == "mutual" and each.site.arch == "x86_64" for each in profiles):
         draft.put("lighthouse.address", _url(host, "http", LIGHTHOUSE_PORT))
+        draft.put("transport.token_file", TOKEN, "all sites need the same; copy it with scp -p")
         draft.put("lighthouse.overtake", True, "a site trains on if it can pass the model of a queued one")
         draft.remarks.append(
             "Transport: gloo, since the sites reach each other. It is not encrypted, so use a private network."

@@ -28,9 +28,9 @@ def open_lockstep(
     ):  # not ``dir``, because PyTorch's group has some of those names
         raise UserError(problem)
     from torchtitan_diloco.address import advertised, route_to
-    from torchtitan_diloco.exchange.gloo.data_plane import serve_store
     from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
     from torchtitan_diloco.listening import bind
+    from torchtitan_diloco.net.tcp_store import serve_store
 
     device_group = _nccl_group(transport.exchange_timeout_s) if transport.all_reduce == "nccl" else None
 
