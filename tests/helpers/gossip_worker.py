@@ -8,8 +8,10 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
+from tests.helpers.access import as_owner
 from tests.helpers.gossip import H, Island, config_of
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.gloo.control_plane import TICKET
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
@@ -30,7 +32,11 @@ def cut_connections(mailbox, url: str) -> None:
             INCARNATION: "a",
             "content-length": len(body),
         }
-        with closing(HTTPConnection(urlsplit(url or mailbox._urls[island]).netloc)) as connection:
+        if url:
+            headers |= as_owner()
+        else:
+            headers[TICKET] = mailbox._members.ticket_for(mailbox._peers[island].member)
+        with closing(HTTPConnection(urlsplit(url or mailbox._peers[island].url).netloc)) as connection:
             connection.request(
                 method, f"{path}?{urlencode(arguments['params'])}", body[: len(body) // 2], headers
             )

@@ -20,6 +20,7 @@ from torchtitan_diloco.exchange.gloo.pause_detector import PauseDetector
 from torchtitan_diloco.exchange.gloo.peer_links import PeerLinks, must_yield, overdue_island
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
+from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
 from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.run_key import RunKey
@@ -133,8 +134,12 @@ class Connection:
         if state is not None:
             self.marker.hold(state)
         self.is_open = True
-        self.membership.start(REACH_S, self.marker.check_place)
+        self.membership.start(REACH_S, self._check_lighthouse)
         self._pauses.start()
+
+    def _check_lighthouse(self) -> None:
+        require_no_other_token(self.config, self.key)
+        self.marker.check_place()
 
     def _may_send_heartbeats(self) -> bool:
         # After a stall, the open exchanges must be aborted before peers see this island again.

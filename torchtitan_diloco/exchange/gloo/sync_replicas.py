@@ -18,7 +18,7 @@ def replica_name(island: int, key: RunKey) -> str:
 
 
 def require_no_other_token(lighthouse: LighthouseConfig, key: RunKey) -> None:
-    """Raise WrongToken if such a run is using the Lighthouse. Call before the island's first heartbeat."""
+    """Raise WrongToken if such a run is using the Lighthouse. Call before the island's first quorum request."""
     with suppress(Resumable):  # the proofs in the group keep it out then
         for replica, age_s in replica_ages(lighthouse.address, READ_S).items():
             name = _NAME.match(replica)

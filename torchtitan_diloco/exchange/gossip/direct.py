@@ -16,6 +16,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.exchange.gloo.control_plane import TICKET
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
 from torchtitan_diloco.exchange.gloo.progress_marks import RESET, read_marks
+from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
 from torchtitan_diloco.exchange.gossip.http import DEPARTURE_S, HttpMailbox
 from torchtitan_diloco.exchange.gossip.mailbox import take
 from torchtitan_diloco.listening import bind, url_of
@@ -83,7 +84,9 @@ class DirectMailbox(HttpMailbox):
             quorum_interval_s=lighthouse.quorum_interval_s,
             on_change=self._discover,
         )
-        self._members.start(min(REACH_S, lighthouse.patience_s))
+        self._members.start(
+            min(REACH_S, lighthouse.patience_s), partial(require_no_other_token, lighthouse, key)
+        )
         self._serving = self.start_thread("gossip-inbox", self._server.run, [listener])
 
     def statuses(self) -> dict[int, Status]:

@@ -1,0 +1,121 @@
+"""The account's token, and the proofs that stand in for a token on the network."""
+
+import os
+from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import timedelta
+
+import httpx
+import pytest
+
+from tests.helpers.access import KEY
+from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.errors import WrongToken
+from torchtitan_diloco.exchange.collectives import Unproven
+from torchtitan_diloco.exchange.gloo.control_plane import ControlServer, PeerClient
+from torchtitan_diloco.exchange.gloo.process_group import IslandGroupGloo
+from torchtitan_diloco.net.account_tokens import create_token
+from torchtitan_diloco.net.auth_tokens import TokenFile, read_token
+from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF, HubAuth, server_proof
+from torchtitan_diloco.net.run_key import RunKey
+from torchtitan_diloco.net.run_marks import Mark, marks_of_run, name_digest, of_token, parse, spell
+from torchtitan_diloco.net.tcp_store import serve_store
+from torchtitan_diloco.outer.quorum import Member
+
+OTHER = RunKey(b"of a colleague")
+HUB = "http://127.0.0.1:1"
+
+
+def test_all_who_make_a_token_at_once_get_the_same(tmp_path):
+    path = tmp_path / "new/token"
+
+    def make(_):
+        create_token(path)
+        return read_token(str(path))
+
+    with ThreadPoolExecutor(16) as pool:
+        assert len(set(pool.map(make, range(16)))) == 1
+    assert list(path.parent.iterdir()) == [path]
+
+
+def test_a_token_is_made_on_a_file_system_without_links(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise PermissionError
+
+    monkeypatch.setattr(os, "link", refuse)
+    create_token(tmp_path / "token")
+    assert read_token(str(tmp_path / "token"))
+
+
+def test_a_site_without_the_named_token_is_told_to_copy_it(tmp_path):
+    with pytest.raises(WrongToken, match=f"scp -p HOST:RUN_FOLDER/run.token {tmp_path}/run.token"):
+        RunKey.of(TransportConfig(token_file=str(tmp_path / "run.token")))
+
+
+class Server:
+    """Answers every request with 200, and proves that it holds ``key``."""
+
+    def __init__(self, key):
+        self.key = key
+        self.tokens = []
+        self.client = httpx.Client(
+            transport=httpx.MockTransport(self._answer), auth=HubAuth(TokenFile(""), [HUB])
+        )
+
+    def _answer(self, request):
+        if self.key is None:
+            raise httpx.ConnectError("refused")
+        if "authorization" in request.headers:
+            self.tokens.append(request.headers["authorization"])
+        return httpx.Response(
+            200, headers={PROOF: server_proof(self.key, request.headers.get(CHALLENGE, ""))}
+        )
+
+
+def test_a_server_that_takes_over_the_hubs_port_does_not_get_the_token():
+    server = Server(KEY.digest)
+    server.client.get(f"{HUB}/status")
+    server.key = None
+    with pytest.raises(httpx.ConnectError):
+        server.client.get(f"{HUB}/status")
+    server.key = OTHER.digest
+    with pytest.raises(httpx.TransportError, match="does not hold the token"):
+        server.client.get(f"{HUB}/status")
+    assert len(server.tokens) == 1
+
+
+@pytest.mark.parametrize("key, incarnation", [(OTHER, "now"), (KEY, "earlier")])
+def test_an_island_refuses_the_ticket_of_another_token_or_incarnation(key, incarnation):
+    server = ControlServer("127.0.0.1", 0, KEY.ticket("run", Member(0, "now")), {}, print, lambda _: Future())
+    try:
+        with PeerClient(server.url, key.ticket("run", Member(0, incarnation)), HANG_S) as client:
+            for ask in (client.state, client.settings, client.defaults, client.step):
+                with pytest.raises(httpx.HTTPStatusError, match="403"):
+                    ask()
+    finally:
+        server.close()
+
+
+def test_no_gloo_group_forms_with_a_member_that_has_another_token():
+    timeout = timedelta(seconds=HANG_S)
+    _held, store = serve_store("127.0.0.1", 0, timeout)
+    groups = [IslandGroupGloo("127.0.0.1", key, timeout) for key in (KEY, KEY, OTHER)]
+    with ThreadPoolExecutor(3) as pool:
+        calls = [pool.submit(group.configure, f"{store}/0", "", rank, 3) for rank, group in enumerate(groups)]
+        assert [type(call.exception()) for call in calls] == [Unproven] * 3
+
+
+def test_a_colleagues_marks_neither_count_nor_displace_those_of_the_run():
+    mine = Mark(1, began=5, standing=100, tag=KEY.tag)
+    theirs = Mark(1, tag=OTHER.tag)
+    replicas = [spell(name_digest("run"), [mine, theirs])]
+    assert marks_of_run(replicas, "run") == [mine]
+    repeated = Mark(0, began=9, replaces=8, standing=7, tag=OTHER.tag)
+    (marks,) = parse(spell(name_digest("run"), [mine, theirs, repeated])).values()
+    assert of_token(marks, KEY.tag) == [mine]
+
+
+def test_a_run_keeps_its_marks_from_before_it_had_this_token():
+    marks = [Mark(0, began=5, standing=100), Mark(1, began=5, standing=200, tag=OTHER.tag)]
+    assert of_token(marks, KEY.tag) == marks
+    assert of_token(marks[1:], KEY.tag, began=5) == marks[1:]
