@@ -11,6 +11,7 @@ import pytest
 
 from harness.events import events
 from harness.real_run import offline
+from tests.helpers.access import as_owner
 from tests.helpers.doc_pages import blocks, commands, follow
 from tests.helpers.ledgers import merged_samples
 from tests.helpers.timeouts import HANG_S
@@ -79,7 +80,9 @@ def test_the_dashboard_serves_the_metrics_that_the_page_names(long_runs):
         "--bind",
         "127.0.0.1:0",
     ]
-    fetch = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    opener.addheaders = list(as_owner().items())
+    fetch = opener.open
     with subprocess.Popen(arguments, cwd=folder, env=offline(), stdout=subprocess.PIPE, text=True) as server:
         try:
             url = server.stdout.readline().split()[-1]

@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Generator, Sequence
 from functools import cache
+from typing import Any
 
 import httpx
 
@@ -83,7 +84,7 @@ def _normalized(url: str) -> str:
 
 def _challenge(request: httpx.Request, url: str, challenge: str, key: bytes) -> httpx.Request:
     """The client proves itself first, so that a stranger gets nothing against which to guess a token."""
-    extensions = {
+    extensions: dict[str, Any] = {
         name: request.extensions[name] for name in ("timeout", "trace") if name in request.extensions
     }
     headers = {CHALLENGE: challenge, PROOF: client_proof(key, challenge)}

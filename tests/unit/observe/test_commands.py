@@ -120,7 +120,6 @@ def test_watch_survives_an_outage_and_ends_with_the_run(capsys, monkeypatch):
         ("status run --details --json", "--details"),
         ("status run --serve --json", "--serve"),
         ("status run --serve --bind 8080", "HOST:PORT"),
-        ("status run --serve --bind 0.0.0.0:0", "--token-file"),
         ("status run --ca-file ca.pem", "--ca-file"),
         ("status http://reader:SECRET@127.0.0.1:0", "--token-file"),
         ("status http://127.0.0.1:0/?token=SECRET", "--token-file"),

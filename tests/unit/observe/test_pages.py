@@ -60,6 +60,7 @@ def test_the_dashboard_needs_the_token_updates_and_shows_an_outage(browser, tmp_
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server:
         try:
             url = server.stdout.readline().split()[-1]
+            assert str(token) in server.stdout.readline()
             assert httpx.get(url, trust_env=False).status_code == 401
             login = {"authorization": "Basic " + base64.b64encode(f"reader:{TOKEN}".encode()).decode()}
             browser.execute_cdp_cmd("Network.enable", {})

@@ -9,10 +9,12 @@ import pytest
 import torch
 import xxhash
 
+from tests.helpers.access import KEY
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client import http
 from torchtitan_diloco.net.http_client import CHECKSUM, EPOCH
+from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF, server_proof
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.quorum import Member
@@ -28,8 +30,10 @@ def url():
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             self.rfile.read(int(self.headers.get("content-length", 0)))
-            both.wait()
+            if not (challenge := self.headers.get(CHALLENGE, "")):
+                both.wait()
             self.send_response(200)
+            self.send_header(PROOF, server_proof(KEY.digest, challenge))
             self.send_header(EPOCH, "1")
             self.send_header(CHECKSUM, xxhash.xxh3_64_hexdigest(RESULT))
             self.send_header("content-length", str(len(RESULT)))
