@@ -78,7 +78,7 @@ def changed(key: str) -> Any:
             kind.item.base, ["m", "n"]
         )
     if kind.base == "choice":
-        return next((c for c in kind.choices if c != default), kind.choices[0])
+        return next((c for c in kind.choices if c not in (default, "auto")), kind.choices[0])
     if kind.base == "bool":
         return not default
     if key in SHIPPED:

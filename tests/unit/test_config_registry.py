@@ -4,7 +4,10 @@ import pytest
 from torchtitan.config import ConfigManager
 
 from torchtitan_diloco import config_registry
-from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.config.load import load_again, load_config
+from torchtitan_diloco.config.stored_defaults import at_site
+from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.identity import HELD_OUT_FROM
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
@@ -59,10 +62,16 @@ def test_a_flag_for_a_compared_key_reaches_the_other_islands(parse):
 
 
 @pytest.mark.ci
-def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples(parse, tmp_path):
-    (tmp_path / "ledger.jsonl").write_text('{"kind": "start"}\n')
-    flagged = parse("--config", "quickstart", "--dump_folder", str(tmp_path))
+def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples(parse, tmp_path, monkeypatch):
+    checkpoint = tmp_path / "checkpoint/step-1"  # from before checkpoints had a model record
+    checkpoint.mkdir(parents=True)
+    write_marker(checkpoint, CommitMarker(step=1, number=1, files={}, states=()))
+    flags = ["--config", "quickstart", "--dump_folder", str(tmp_path)]
+    monkeypatch.setattr("sys.argv", ["train", "--module", "torchtitan_diloco", *flags])
+    flagged = parse(*flags)
     assert flagged.agreement[HELD_OUT_FROM] == "blocks"
-    config = flagged._final(load_config(config_registry.CONFIGS / "quickstart.toml"))
+    resolved = load_config(config_registry.CONFIGS / "quickstart.toml")
+    stored = RunDefaults(at_site(resolved.config, tmp_path), Source.RUN)
+    config = flagged._final(load_again(resolved, stored))
     assert config.dataloader.held_out_from == config.recorded_settings["data"]["held_out_from"] == "end"
     assert config.agreement[HELD_OUT_FROM] == "end"

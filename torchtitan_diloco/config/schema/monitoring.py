@@ -67,7 +67,7 @@ class ProfilingConfig:
 class ValidationConfig:
     """[validation]: held-out loss of the global model; batch and sequence length are those of [training]"""
 
-    enable: bool = False
+    enable: Annotated[bool, KEPT] = False
     """Whether to validate."""
     dataset: str = "c4_validation"
     """Dataset of TorchTitan's loader. If `dataset` and `dataset_path` are not changed, data.held_out is used instead, if
@@ -79,7 +79,7 @@ class ValidationConfig:
     the last step are validated too."""
     steps: Annotated[int, at_least(1, -1)] = -1
     """Batches of one validation on each data-parallel rank; -1 = the whole set, or `sequences`."""
-    sequences: Annotated[int, AT_LEAST_0] = 0
+    sequences: Annotated[int, AT_LEAST_0, KEPT] = 0
     """Sequences of one validation; 0 = use `steps`. The same sequences are used with any batch size and number of ranks, and
     by `eval`."""
     dataloader: LoaderConfig = field(default_factory=LoaderConfig)

@@ -77,7 +77,7 @@ def defaults_of(
     values = edition_1() | resolved_choices(stored)
     values |= {key: stored[key] for key in _BY_EDITION if key in stored}
     if stored.get("job.edition") == 2:
-        values |= _not_compared_of_edition_2(has_hub=has_hub or bool(compared))
+        values = _of_edition_2(values, has_hub=has_hub or bool(compared))
     elif compared and not recorded:
         values[_HAS_UNKNOWN_EDITION] = True
     is_gossip = stored.get("semi_sync.method") == "gossip" or "gossip" in (outer or {})
@@ -91,12 +91,14 @@ def with_edition_of_file(defaults: Settings, edition: int | None) -> dict[str, A
     values = dict(defaults)
     is_unknown = values.pop(_HAS_UNKNOWN_EDITION, False)
     if is_unknown and edition == 2:
-        values |= _not_compared_of_edition_2(has_hub=True)
+        values = _of_edition_2(values, has_hub=True)
     return values
 
 
-def _not_compared_of_edition_2(*, has_hub: bool) -> dict[str, Any]:
-    return {"checkpoint.keep_latest_k": 2 if has_hub else 3, "data.sources.bos": "auto"}
+def _of_edition_2(values: Settings, *, has_hub: bool) -> dict[str, Any]:
+    """Correct the defaults that islands do not compare. Those of [validation] followed from the file, as they still do."""
+    others = {key: value for key, value in values.items() if not key.startswith("validation.")}
+    return others | {"checkpoint.keep_latest_k": 2 if has_hub else 3, "data.sources.bos": "auto"}
 
 
 def _averages_buffers(compared: Settings, outer: Settings) -> bool:
