@@ -62,7 +62,9 @@ def test_a_flag_for_a_compared_key_reaches_the_other_islands(parse):
 
 
 @pytest.mark.ci
-def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples(parse, tmp_path, monkeypatch):
+def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples(
+    parse, tmp_path, monkeypatch
+):
     checkpoint = tmp_path / "checkpoint/step-1"  # from before checkpoints had a model record
     checkpoint.mkdir(parents=True)
     write_marker(checkpoint, CommitMarker(step=1, number=1, files={}, states=()))

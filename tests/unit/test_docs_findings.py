@@ -11,6 +11,7 @@ import pytest
 from tests.helpers.doc_pages import blocks
 from torchtitan_diloco import findings
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.findings import checks
 
 REPO = Path(__file__).parents[2]
@@ -50,7 +51,8 @@ EXAMPLES = {str(file.relative_to(REPO)): file.read_text() for file in sorted(REP
 @pytest.mark.parametrize("name", FILES | EXAMPLES)
 def test_a_complete_file_syncs_often(name):
     document = tomllib.loads((FILES | EXAMPLES)[name])
-    assert document["semi_sync"]["sync_every"] <= 20  # docs/guides/methods.md#settings-to-start-with
+    sync_every = document.get("semi_sync", {}).get("sync_every", SemiSyncConfig().sync_every)
+    assert sync_every <= 20  # docs/guides/methods.md#settings-to-start-with
 
 
 def test_only_the_upgrade_guide_and_the_keys_reference_mention_editions():

@@ -87,6 +87,7 @@ FAST = (
     "__init__",
     "__main__",
 )
+TORCHRUN = f"{PACKAGE}.launcher.torchrun"  # a program of its own, which no command imports
 SLOW_IMPORTS = {"torch", "numba", "torchtitan", "torchft", "torchdata", "datasets", "transformers"}
 PURE_FORBIDDEN = ("torch.distributed", "torchtitan", "torchft", "torchdata")
 
@@ -317,7 +318,7 @@ def test_outer_knows_neither_process_groups_nor_torchtitan(module):
     assert [i.name for i in IMPORTS[module] if starts_with(i.name, PURE_FORBIDDEN)] == []
 
 
-@pytest.mark.parametrize("module", [m for m in MODULES if m.split(".")[1] in FAST])
+@pytest.mark.parametrize("module", [m for m in MODULES if m.split(".")[1] in FAST and m != TORCHRUN])
 def test_configuration_and_commands_start_without_torch(module):
     assert {k: v for k, v in loaded_at_start(module).items() if k in SLOW_IMPORTS} == {}
 

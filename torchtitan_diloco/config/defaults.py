@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
-from torchtitan_diloco.config.schema.diloco import BY_TOKENS
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS, SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import declared, get, keys, put
 from torchtitan_diloco.config.schema.markers import Kept, PerIsland
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
@@ -84,6 +84,12 @@ def can_keep_pace(config: RunConfig) -> bool:
     return has_transport and config.semi_sync.apply == "rebase" and config.island.own_sync_every is None
 
 
+def _needs_longer_interval(config: RunConfig) -> bool:
+    sync = config.semi_sync
+    fragments = len(sync.module_fqns_per_fragment or ()) or sync.fragments
+    return max(fragments, sync.overlap + 1) > SemiSyncConfig().sync_every
+
+
 def _has_outer_sgd(config: RunConfig) -> bool:
     sync = config.semi_sync
     return sync.traits.has_slots and not sync.traits.plain_average and sync.outer.name == "sgd"
@@ -141,6 +147,11 @@ TABLE = (
         "With your own `job.base` on TorchTitan 0.4 or later",
         lambda c: V04 and is_user_base(c.job.base),
         {"model.flavor_version": "installed"},
+    ),
+    Defaults(
+        "With more fragments or a longer overlap than fit into 20 steps",
+        _needs_longer_interval,
+        {"semi_sync.sync_every": 100},
     ),
     Defaults("With `[[data.sources]]`", lambda c: c.data.sources, {"data.held_out": 0.001}),
     Defaults(

@@ -15,6 +15,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
 from torchtitan_diloco.data.reading.run_sources import CORPORA, recorded_placement
+from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
@@ -83,9 +84,11 @@ def _weights(checkpoint: Checkpoint, data: HeldOutSet, tokenizer: Path, seq_len:
     _, amended = point.amended().get(WEIGHTS, ({}, {}))
     weights = {}
     names = source_names([one.path for one in data.sources])
-    for name, source, whole in zip(names, data.sources, data.wholes(tokenizer, seq_len), strict=True):
+    wholes = list(data.wholes(tokenizer, seq_len))
+    written = weights_of(data.sources, [len(whole) for whole in wholes])
+    for name, whole, weight in zip(names, wholes, written, strict=True):
         training, _ = split(whole, data.share, data.placement)
-        weights[name] = amended.get(training.digest[:NAME_LENGTH], source.weight)
+        weights[name] = amended.get(training.digest[:NAME_LENGTH], weight)
     return weights
 
 

@@ -17,7 +17,7 @@ LIGHTHOUSE_SITES = ("cloud", "cloud", "cloud")
 STEP_S = 7.8
 """The fastest site's step time with 14B parameters, as `plan` predicts it."""
 OF_THE_MODEL = ("model.", "data.sources", "training.", "compile.")
-OF_THE_SITES = ("islands", "transport.urls", "lighthouse.address")
+OF_THE_SITES = ("islands", "transport.urls", "transport.token_file", "lighthouse.address")
 
 
 @cache

@@ -114,7 +114,7 @@ def test_with_a_lighthouse_each_site_is_told_its_files_and_its_own_command(comma
         Path(f"sites/{name}.toml").write_text('gpus_per_node = 4\ngpu = "H100"\nnetwork = "mutual"\n')
     printed = " ".join(command(f"init --sites alpha beta {WAN}").split())
     for island, name in enumerate(("alpha", "beta")):
-        files = f"Only at {name}, which is island {island}, with run.toml, sites/alpha.toml, sites/beta.toml:"
+        files = f"Only at {name}, which is island {island}, with run.toml, run.token, sites/alpha.toml, sites/beta.toml:"
         assert f"{files} torchtitan-diloco slurm submit run.toml --island {island} " in printed
 
 

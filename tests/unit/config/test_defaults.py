@@ -262,6 +262,13 @@ def test_an_interval_at_which_added_sites_may_not_pay_gets_a_note(flags, is_note
     assert severities == ["note"] * is_noted
 
 
+@pytest.mark.parametrize(
+    ("flags", "steps"), [("fragments 20", 20), ("fragments 21", 100), ("overlap 19", 20), ("overlap 20", 100)]
+)
+def test_the_default_interval_has_room_for_the_fragments_and_the_overlap(flags, steps):
+    assert load(f"--semi_sync.{flags}").config.semi_sync.sync_every == steps
+
+
 def test_a_lone_island_may_have_any_interval():
     assert interval_notes(load("--semi_sync.num_islands 1", text='model.name = "llama3"').config) == []
 

@@ -123,7 +123,7 @@ def test_a_name_with_a_separator_is_mounted_through_its_parent(tmp_path_factory,
     parent = tmp_path_factory.mktemp("elsewhere")
     saved = {"checkpoint.folder": f"{parent}/a,b:c/saved"}
     assert submit({"site.container": "pyxis", "slurm.image": "i", **saved}) == 0
-    assert execute(capsys, 'echo "${srun[-1]}"')[0].endswith(f",{parent}:{parent}")
+    assert f"{parent}:{parent}" in execute(capsys, 'echo "${srun[-1]}"')[0].split(",")
 
 
 def test_a_data_path_may_use_a_variable_that_only_the_job_has(capsys: Capture) -> None:

@@ -174,7 +174,7 @@ def test_the_setting_alone_brings_its_own_rate_and_momentum(tmp_path):
     assert outer("--semi_sync.outer.lr", "1") == OuterConfig(
         adaptive=True, lr=1.0, momentum=0.5, fade_ratio=0.5
     )
-    assert outer(f"--{SETTING}=false") == OuterConfig()
+    assert outer(f"--{SETTING}=false") == OuterConfig(momentum=0.5)
     notes = load_config(file, ["--semi_sync.outer.momentum", "0.9"]).notes
     assert any(f"is high for {SETTING}" in note for note in notes)
     assert any('use "mean"' in note for note in load_config(file, ["--semi_sync.merge.method", "rda"]).notes)

@@ -48,6 +48,7 @@ export TRITON_CACHE_DIR="$caches/triton"
 export TORCHINDUCTOR_CACHE_DIR="$caches/inductor"
 
 config=$folder/logs/$SLURM_JOB_ID.toml
+(umask 077; : >>"$config") 2>/dev/null # slurm.setup can hold secrets
 cat >"$config" <<'END_OF_TOML' || config=''
 [model]
 name = "qwen3"

@@ -55,6 +55,7 @@ export MIOPEN_USER_DB_PATH="$caches/miopen"
 export MIOPEN_CUSTOM_CACHE_DIR="$caches/miopen"
 
 config=$folder/logs/$SLURM_JOB_ID.toml
+(umask 077; : >>"$config") 2>/dev/null # slurm.setup can hold secrets
 cat >"$config" <<'END_OF_TOML' || config=''
 [model]
 name = "qwen3"

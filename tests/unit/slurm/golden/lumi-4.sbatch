@@ -71,12 +71,15 @@ add_mount() {
 }
 add_mount "$PWD"
 add_mount ./outputs create
+export TORCHTITAN_DILOCO_TOKENS=${TORCHTITAN_DILOCO_TOKENS:-${XDG_CONFIG_HOME:-$HOME/.config}/torchtitan-diloco}
+add_mount "$TORCHTITAN_DILOCO_TOKENS"
 runtime=("$(type -P apptainer || type -P singularity || echo apptainer)" exec)
 for path in "${binds[@]}" "${mounts[@]}"; do runtime+=(--bind "$path"); done
 runtime+=(--pwd "$PWD" /images/diloco.sif)
 [ "${container[0]:-}" != RUNTIME ] || container=("${runtime[@]}" "${container[@]:1}")
 
 config=$folder/logs/$SLURM_JOB_ID.toml
+(umask 077; : >>"$config") 2>/dev/null # slurm.setup can hold secrets
 cat >"$config" <<'END_OF_TOML' || config=''
 [model]
 name = "qwen3"
