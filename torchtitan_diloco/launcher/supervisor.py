@@ -29,8 +29,9 @@ FIRST_RESTART_DELAY_S = 1.0
 LONGEST_RESTART_DELAY_S = 30.0
 FATAL_GRACE_S = 15.0
 """Time that the other islands get to save after a fatal error."""
-DRAIN_LIMIT_S = 300.0
-"""Default time to finish a step, save and exit. Without a limit, a hung rank would block forever."""
+DRAIN_LIMIT_S = 1800.0
+"""Default time to finish a step, save and exit. It covers two saves of a model that fills a machine, since one may be in
+progress. Without a limit, a hung rank would block forever."""
 SLOW_TO_LEAVE_S = 10.0
 """Delay before reporting islands that are still draining."""
 

@@ -33,6 +33,8 @@ RELEASE = RELEASES[-1]
 API = recorded(RELEASE, "api")
 REMOVED_COMMANDS = {"syncer"}
 """The changelog gives the upgrade step for each."""
+CHANGED_DEFAULTS = {("data", "prepare", "--format"), ("run", "", "--drain-limit")}
+"""Changed on purpose in 1.0. The changelog names each."""
 UNDOCUMENTED = {
     "anew",
     "early_download",
@@ -53,8 +55,8 @@ def test_flags_and_their_defaults_remain(command: str) -> None:
         new = current[subcommand]
         assert old.keys() <= new.keys()
         for flag, default in new.items():
-            if (command, subcommand, flag) == ("data", "prepare", "--format"):
-                continue  # changed on purpose in 1.0: "auto" cut code at blank lines
+            if (command, subcommand, flag) in CHANGED_DEFAULTS:
+                continue
             assert old[flag] in (default, REQUIRED) if flag in old else default != REQUIRED, flag
 
 

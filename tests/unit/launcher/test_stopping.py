@@ -5,9 +5,10 @@ from pathlib import Path
 
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, CommitMarker, write_marker
 from torchtitan_diloco.cli import EXIT_FAILED, EXIT_RESUMABLE
+from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.launcher.launch import _exit_code
 from torchtitan_diloco.launcher.signals import StopRequests
-from torchtitan_diloco.launcher.supervisor import Island, Phase, Supervisor
+from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
 
 
 class ScriptedChild:
@@ -103,6 +104,12 @@ def test_stopped_before_the_first_step_nothing_is_lost(tmp_path: Path) -> None:
     run = StoppedRun(tmp_path, (-15, 0, []))
     assert "ended with signal SIGTERM without saving; it has not completed a step yet" in run.words
     assert run.code == EXIT_RESUMABLE
+
+
+def test_the_default_limit_outlasts_two_saves_of_14_billion_parameters() -> None:
+    checkpoint_bytes = 20 * 14e9
+    two_saves_s = 2 * checkpoint_bytes / SAVE_BYTES_PER_S
+    assert two_saves_s < DRAIN_LIMIT_S
 
 
 def test_an_island_that_is_frozen_is_killed_after_the_limit_which_is_reported_before(tmp_path: Path) -> None:
