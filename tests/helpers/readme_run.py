@@ -21,7 +21,7 @@ TORCHRUN = _CLUSTER_COMMAND.replace(
 )
 
 # All else stays TorchTitan's: the streaming loader, the profiler, TensorBoard, a log every ten steps, selective activation
-# checkpointing, the CUDA graph switch, a checkpoint every 500 steps, and a last checkpoint of the model alone.
+# checkpointing, the CUDA graph switch, and a checkpoint every 500 steps.
 FILE = """
 [job]
 base = "llama3.llama3_8b"

@@ -205,7 +205,7 @@ class LighthouseConfig:
     """Time without a heartbeat before the Lighthouse evicts an island; to tolerate pauses, also raise `join_timeout_s`."""
     join_timeout_s: Annotated[float, SECONDS, RunWide(ONE_LIGHTHOUSE)] = 1.0
     """How long the Lighthouse delays a quorum for live islands that have not asked to join it; with method "sync", `run`
-    uses at least transport.exchange_timeout_s."""
+    and `lighthouse FILE` use at least transport.exchange_timeout_s."""
     quorum_interval_s: Annotated[float, SECONDS] = 0.2
     """Time between two quorum requests of an island. Keep it below `join_timeout_s`, or a quorum can lack live islands."""
     patience_s: Annotated[float, SECONDS] = 600.0
@@ -288,7 +288,7 @@ class HubConfig:
     """[hub]: the server that merges the islands' updates. All times are in seconds"""
 
     bind: Annotated[str, HOST_AND_PORT] = "127.0.0.1:29520"
-    """HOST:PORT to listen on; port 0 takes a free one. Any address but loopback requires `tokens`."""
+    """HOST:PORT to listen on; port 0 takes a free one. Beyond loopback, set `cert`, or the traffic is not encrypted."""
     cert: str = ""
     """PEM file with the hub's certificate chain; enables HTTPS."""
     key: str = ""
