@@ -24,13 +24,22 @@ from torchtitan_diloco.observe.reading import EventTail, read_state
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as a second account")
 
 CONFIG = """\
-model = {{ n_layers = 1, dim = 32, n_heads = 2, n_kv_heads = 2, ffn_dim = 64, hf_assets_path = "bundled:bpe2048" }}
 data.sources = [{{ path = "corpus", prepare_from = "text.txt" }}]
 training = {{ seq_len = 32, local_batch_size = 2, steps = 5000, mixed_precision_param = "float32" }}
 debug.pace_step_seconds = 0.2
 metrics.log_freq = 1
 lighthouse.heartbeat_timeout_s = 15
 semi_sync = {{ method = "{method}", num_islands = {islands}, sync_every = 4 {more} }}
+
+[model]
+name = "llama3"
+flavor = "debugmodel"
+hf_assets_path = "bundled:bpe2048"
+n_layers = 1
+dim = 32
+n_heads = 2
+n_kv_heads = 2
+ffn_dim = 64
 """
 ALONE = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 
