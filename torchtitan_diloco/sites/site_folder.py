@@ -229,6 +229,14 @@ def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], list[str
     return [*lines, REBOOT, f"{PROGRAM} forward --detach --port {port} {shlex.quote(targets)} &&"], setup
 
 
+def _effective_setup(document: dict[str, Any], island: int) -> list[str]:
+    """Return the island's slurm.setup in a run's file. That of its [[islands]] table replaces the shared one."""
+    own = next((table for table in document.get("islands", ()) if table["id"] == island), {})
+    owner = own if "setup" in own.get("slurm", {}) else document
+    lines: list[str] = owner.setdefault("slurm", {}).setdefault("setup", [])
+    return lines
+
+
 def _finished(run: Resolved, island: int, transport: dict[str, str], setup: list[str]) -> str:
     """Return the run's file with the island's ``transport`` settings, and with ``setup`` added to slurm.setup.
 
@@ -238,7 +246,7 @@ def _finished(run: Resolved, island: int, transport: dict[str, str], setup: list
     document.setdefault("job", {})["name"] = run.config.job.name
     document.setdefault("transport", {}).update(transport)
     if setup:
-        document.setdefault("slurm", {}).setdefault("setup", []).extend(setup)
+        _effective_setup(document, island).extend(setup)
     if run.config.semi_sync.num_islands < len(
         run.config.islands
     ):  # the hub's state may have supplied the number
