@@ -2,11 +2,13 @@
 
 import os
 import secrets
+import shlex
 from contextlib import suppress
 from pathlib import Path
 
 from torchtitan_diloco.errors import WrongToken, os_reason
 from torchtitan_diloco.paths import config_folder
+from torchtitan_diloco.runtime import time
 
 FOLDER = "TORCHTITAN_DILOCO_TOKENS"
 """The environment variable that hands the tokens' folder to child processes, and into containers."""
@@ -15,6 +17,8 @@ FULL = "token"
 READ_ONLY = "reader.token"
 """The file of the token for browsers and scrapers."""
 GUIDE = "docs/guides/access.md"
+WRITE_S = 2.0
+"""How long an empty token's file may be one that another process is writing."""
 
 
 def token_path(name: str = FULL) -> Path:
@@ -47,17 +51,24 @@ def create_token(path: Path) -> None:
 
     Of several processes that do this at once, on any machines, the first one wins.
     """
-    if path.exists():
-        return
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not path.exists():
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with suppress(FileExistsError):
+            _publish_new(path)
+    deadline = time.monotonic() + WRITE_S
+    while not path.stat().st_size and time.monotonic() < deadline:
+        time.sleep(0.05)
+
+
+def _publish_new(path: Path) -> None:
+    """Make the file appear whole, if the file system has links. Raises FileExistsError if another process was first."""
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
         _write_new(draft)
-        with suppress(FileExistsError):
-            try:
-                os.link(draft, path)  # unlike a rename, this never replaces a token that is in use
-            except OSError:  # the file system may have no links
-                _write_new(path)
+        try:
+            os.link(draft, path)  # unlike a rename, this never replaces a token that is in use
+        except OSError:
+            _write_new(path)
     finally:
         draft.unlink(missing_ok=True)
 
@@ -71,6 +82,6 @@ def _write_new(path: Path) -> None:
 
 def how_to_copy(source: str, token_file: str = "") -> str:
     """Say how this machine gets the token that ``source`` has. ``token_file`` is the file that the run names, if any."""
-    target = os.path.abspath(token_file or token_path())
+    target = shlex.quote(os.path.abspath(token_file or token_path()))
     theirs = f"RUN_FOLDER/{Path(token_file).name}" if token_file else f".config/torchtitan-diloco/{FULL}"
     return f"copy the token from {source} with `scp -p HOST:{theirs} {target}` ({GUIDE})"

@@ -2,6 +2,7 @@
 
 import hashlib
 import hmac
+import logging
 import os
 import re
 import shlex
@@ -12,13 +13,14 @@ from typing import Any
 
 from torchtitan_diloco.config.schema.run import TransportConfig
 from torchtitan_diloco.errors import Finding, UserError, WrongToken
-from torchtitan_diloco.net.account_tokens import READ_ONLY, account_token
+from torchtitan_diloco.net.account_tokens import GUIDE, READ_ONLY, account_token
 from torchtitan_diloco.net.tls import client_context
+
+logger = logging.getLogger(__name__)
 
 OPERATOR, READER = "operator", "reader"
 OWNER = "the account"
 """The name of the account's token, which has every role."""
-_OF_ACCOUNT = "the account's token"
 SHORTEST = 16
 _NAME = re.compile(rf"island-(0|[1-9][0-9]*)|{OPERATOR}|{READER}")
 _TOKEN = re.compile(rf"[\x21-\x7e]{{{SHORTEST},}}")
@@ -76,15 +78,27 @@ def read_token(path: str, setting: str = "transport.token_file") -> str:
     return _read_one(path, setting, "ask for it where the hub runs")
 
 
+def _read_account_token(path: str) -> str:
+    """Raises WrongToken, so that a job keeps its chain until the file is repaired."""
+    remedy = f"copy it again, or delete it to get a new one ({GUIDE})"
+    try:
+        return _read_one(path, "the account's token", remedy)
+    except UserError as error:
+        raise WrongToken(Finding.of(error)) from None
+
+
 class TokenFile:
     """A client's token, which the operator may replace during a job. Without a path, it is the account's."""
 
     def __init__(self, path: str, setting: str = "transport.token_file") -> None:
-        """Raises UserError."""
+        """Raises UserError, which is WrongToken for the account's token."""
         self.is_named = bool(path)
         self._path = path or account_token()
-        self._setting = setting if path else _OF_ACCOUNT
-        self.token = read_token(self._path, self._setting)
+        self._setting = setting
+        self.token = self._read()
+
+    def _read(self) -> str:
+        return read_token(self._path, self._setting) if self.is_named else _read_account_token(self._path)
 
     @property
     def key(self) -> bytes:
@@ -94,14 +108,16 @@ class TokenFile:
     def reload(self) -> None:
         """Read the file again. An unusable one, such as a copy in progress, leaves the token as it was."""
         with suppress(UserError):
-            self.token = read_token(self._path, self._setting)
+            self.token = self._read()
 
 
 def account_digests() -> dict[str, bytes]:
     """Return the table of a server for which no tokens are named. Raises UserError."""
     table = {OWNER: TokenFile("").key}
-    with suppress(WrongToken):  # a read-only home folder may have only the first token
-        table[READER] = digest(read_token(account_token(READ_ONLY), _OF_ACCOUNT))
+    try:
+        table[READER] = digest(_read_account_token(account_token(READ_ONLY)))
+    except WrongToken as error:  # training does not need this token
+        logger.warning("no reader token is accepted: %s", error)
     return table
 
 
@@ -145,7 +161,7 @@ def read_private(path: str, setting: str, holds: str = "the tokens") -> str:
                         f"run `chmod 600 {shlex.quote(path)}`",
                     )
                 )
-            return file.read(_LIMIT).decode()
+            return file.read(_LIMIT).decode("utf-8-sig")
     except OSError as error:
         raise UserError(
             Finding(
