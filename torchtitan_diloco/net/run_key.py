@@ -46,6 +46,10 @@ class RunKey:
         """Return what admits a request to one incarnation's server. Whoever takes over its port later gains nothing by it."""
         return self.proof("ticket", run_id, server.island, server.incarnation)
 
+    def answer(self, challenge: str, server: Member) -> str:
+        """Return what shows a client that it has reached ``server``, and not a later user of its port."""
+        return self.proof("answer", challenge, server.island, server.incarnation)
+
     def refusal(self, whose: str) -> WrongToken:
         """Build the error with which an island leaves, because ``whose`` token differs from its own."""
         return WrongToken(

@@ -1,22 +1,28 @@
 """The account's token, and the proofs that stand in for a token on the network."""
 
 import os
+import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
 
 import httpx
 import pytest
 
+from tests.helpers import replicas
 from tests.helpers.access import KEY
-from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.config.schema.diloco import TransportConfig
+from tests.helpers.timeouts import HANG_S, until
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import WrongToken
 from torchtitan_diloco.exchange.collectives import Unproven
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer, PeerClient
 from torchtitan_diloco.exchange.gloo.process_group import IslandGroupGloo
+from torchtitan_diloco.exchange.gossip.direct import DirectMailbox
+from torchtitan_diloco.net import account_tokens
 from torchtitan_diloco.net.account_tokens import create_token
-from torchtitan_diloco.net.auth_tokens import TokenFile, read_token
+from torchtitan_diloco.net.auth_tokens import OWNER, TokenFile, account_digests, read_token
+from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF, HubAuth, server_proof
+from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.net.run_marks import Mark, marks_of_run, name_digest, of_token, parse, spell
 from torchtitan_diloco.net.tcp_store import serve_store
@@ -45,6 +51,41 @@ def test_a_token_is_made_on_a_file_system_without_links(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "link", refuse)
     create_token(tmp_path / "token")
     assert read_token(str(tmp_path / "token"))
+
+
+@pytest.fixture
+def token(tmp_path, monkeypatch):
+    """The empty file of an account's token."""
+    monkeypatch.setenv(account_tokens.FOLDER, str(tmp_path))
+    path = tmp_path / account_tokens.FULL
+    path.touch(0o600)
+    return path
+
+
+def test_a_token_that_another_process_is_writing_is_awaited(token, monkeypatch):
+    monkeypatch.setattr(account_tokens, "WRITE_S", HANG_S)
+    threading.Timer(0.1, token.write_text, ["a" * 16]).start()
+    assert TokenFile("").token == "a" * 16
+
+
+def test_a_token_may_have_a_byte_order_mark_and_a_carriage_return(token):
+    token.write_text("a" * 16 + "\r\n", "utf-8-sig")
+    assert TokenFile("").token == "a" * 16
+
+
+@pytest.mark.parametrize("text, mode, remedy", [("", 0o600, "delete it"), ("a" * 16, 0o644, "chmod 600")])
+def test_an_unusable_token_of_the_account_keeps_the_chain(token, monkeypatch, text, mode, remedy):
+    monkeypatch.setattr(account_tokens, "WRITE_S", 0.0)
+    token.write_text(text)
+    token.chmod(mode)
+    with pytest.raises(WrongToken, match=remedy):
+        TokenFile("")
+
+
+def test_a_hub_starts_although_the_reader_token_is_unusable(token):
+    token.write_text("a" * 16)
+    token.with_name(account_tokens.READ_ONLY).write_text("short")
+    assert list(account_digests()) == [OWNER]
 
 
 def test_a_site_without_the_named_token_is_told_to_copy_it(tmp_path):
@@ -82,6 +123,35 @@ def test_a_server_that_takes_over_the_hubs_port_does_not_get_the_token():
     with pytest.raises(httpx.TransportError, match="does not hold the token"):
         server.client.get(f"{HUB}/status")
     assert len(server.tokens) == 1
+
+
+def test_a_server_that_takes_over_a_gossip_peers_port_gets_no_weights():
+    methods = []
+
+    def accept(request):
+        methods.append(request.method)
+        return httpx.Response(200)
+
+    with replicas.lighthouse() as address:
+        config = LighthouseConfig(address=address)
+        sender, peer = (
+            DirectMailbox(
+                IslandConfig(id=i), config, TransportConfig(), Status(i, "only"), "run", lambda: True
+            )
+            for i in range(2)
+        )
+        try:
+            until(lambda: 0 in peer.statuses())
+            sender.put(peer.status.member, 0, "weights", b"1")
+            peer.close("left")
+            with pytest.raises(Unreachable):
+                sender.put(peer.status.member, 1, "weights", b"2")
+            sender._clients[1] = httpx.Client(transport=httpx.MockTransport(accept))
+            with pytest.raises(Unreachable, match="does not hold the run's token"):
+                sender.put(peer.status.member, 2, "weights", b"3")
+        finally:
+            sender.close("left")
+    assert set(methods) == {"GET"}
 
 
 @pytest.mark.parametrize("key, incarnation", [(OTHER, "now"), (KEY, "earlier")])

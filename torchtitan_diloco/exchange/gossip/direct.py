@@ -1,5 +1,6 @@
 """Mailbox for islands that reach each other. Each gateway serves its own inbox; the Lighthouse only supplies addresses."""
 
+import secrets
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -24,6 +25,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import problem
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, KEPT_S, direct_client
+from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF, ROUTE
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import Handler, InboxRoutes
 from torchtitan_diloco.net.run_key import RunKey, matches
@@ -53,6 +55,9 @@ class DirectMailbox(HttpMailbox):
         key = RunKey.of(transport)
         self._inbox = Inbox(lighthouse.heartbeat_timeout_s)
         self._peers: dict[int, Peer] = {}
+        self._proven: set[Member] = (
+            set()
+        )  # peers that have answered a challenge since their last failed request
         # One client per peer, because httpx scans its whole connection pool for every request.
         self._clients: dict[int, httpx.Client] = {}
         self._make_client = partial(
@@ -63,7 +68,7 @@ class DirectMailbox(HttpMailbox):
         host = advertised(island.advertise, lighthouse.address)
         listener = bind(host, island.port)
         url = url_of(host, listener.getsockname()[1])
-        self._server = _server_of(self._inbox, key.ticket(run_id, status.member))
+        self._server = _server_of(self._inbox, key, run_id, status.member)
         me = Peer(
             island=status.island,
             incarnation=status.incarnation,
@@ -135,10 +140,28 @@ class DirectMailbox(HttpMailbox):
         peer = self._peers.get(island)
         if peer is None:
             raise Unreachable(f"the Lighthouse has not listed island {island}")
+        try:
+            if peer.member not in self._proven:
+                self._challenge(peer)
+            return self._send(peer, method, path, **arguments)
+        except Unreachable:
+            self._proven.discard(peer.member)  # it may have ended, and another program may take its port
+            raise
+
+    def _challenge(self, peer: Peer) -> None:
+        """Have the server at a peer's address prove that it is that peer. Raises Unreachable."""
+        challenge = secrets.token_hex(16)
+        timeout_s = self.lighthouse.heartbeat_timeout_s
+        response = self._send(peer, "GET", ROUTE, headers={CHALLENGE: challenge}, timeout=timeout_s)
+        if not matches(response.headers.get(PROOF), self._members.key.answer(challenge, peer.member)):
+            raise Unreachable(f"{peer.url} does not hold the run's token")
+        self._proven.add(peer.member)
+
+    def _send(self, peer: Peer, method: str, path: str, **arguments: Any) -> httpx.Response:
         url = peer.url
         headers = {**arguments.pop("headers", {}), TICKET: self._members.ticket_for(peer.member)}
         try:
-            response = self._clients[island].request(method, url + path, headers=headers, **arguments)
+            response = self._clients[peer.island].request(method, url + path, headers=headers, **arguments)
         except (httpx.TransportError, RuntimeError) as error:  # RuntimeError: the client is closed
             drop_tracebacks(error)
             raise Unreachable(f"{url}: {str(error) or type(error).__name__}") from None
@@ -147,7 +170,12 @@ class DirectMailbox(HttpMailbox):
         return response
 
 
-def _server_of(inbox: Inbox, ticket: str) -> uvicorn.Server:
+def _server_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> uvicorn.Server:
+    ticket = key.ticket(run_id, me)
+
+    async def prove(request: Request) -> Response:
+        return Response(headers={PROOF: key.answer(request.headers.get(CHALLENGE, ""), me)})
+
     async def answer(handler: Handler, request: Request) -> Response:
         if not matches(request.headers.get(TICKET), ticket):
             return problem("this island admits only the islands of its run", "forbidden", 403)
@@ -163,7 +191,7 @@ def _server_of(inbox: Inbox, ticket: str) -> uvicorn.Server:
         for method, path, handler in InboxRoutes(inbox, lists_all=False).routes()
         if method != "GET"  # the only reader is in this process
     ]
-    app = Starlette(routes=routes)
+    app = Starlette(routes=[*routes, Route(ROUTE, partial(answer, prove))])
     keep_alive_s = int(1.5 * KEPT_S)
     return uvicorn.Server(
         uvicorn.Config(app, log_level="warning", lifespan="off", ws="none", timeout_keep_alive=keep_alive_s)
