@@ -10,7 +10,7 @@ from starlette.routing import Route
 from torchtitan_diloco import __version__
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF, ROUTE
+from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.protocol import PROTOCOL
 
@@ -23,7 +23,7 @@ def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = d
         response.headers.update(headers())
         return response
 
-    return Route(ROUTE, answer)
+    return Route("/proof", answer)
 
 
 def _answer(access: Access, request: Request) -> Response:
