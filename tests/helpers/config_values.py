@@ -4,6 +4,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from torchtitan_diloco.config.defaults import AUTO_KEYS
 from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.fields import Kind, get, keys, kinds, put
 from torchtitan_diloco.config.schema.outer import MergeGroup
@@ -78,7 +79,8 @@ def changed(key: str) -> Any:
             kind.item.base, ["m", "n"]
         )
     if kind.base == "choice":
-        return next((c for c in kind.choices if c not in (default, "auto")), kind.choices[0])
+        same = (default, "auto") if key in AUTO_KEYS else (default,)
+        return next((c for c in kind.choices if c not in same), kind.choices[0])
     if kind.base == "bool":
         return not default
     if key in SHIPPED:

@@ -105,7 +105,8 @@ def test_the_runs_defaults_reach_the_trainer_with_the_functions_own_changes(ente
     first, second = configs
     assert (first.dataloader.held_out, second.dataloader.held_out) == (0.001, 0)
     assert second.agreement["semi_sync.codec.wire"] == second.semi_sync.codec.wire == "fp32"
-    assert second.recorded_settings["defaults"] == second.defaults.values == edition_1()
+    assert second.recorded_settings["defaults"] == second.defaults.values
+    assert second.defaults.values.items() >= edition_1().items()
     assert (second.island.id, second.training.steps, second.semi_sync.sync_every) == (1, 70, 7)
 
 

@@ -1,5 +1,6 @@
 """Fit the length and the validation of a draft to the tokens of its text."""
 
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.data.reading.held_out import held_out_count
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.starting.draft import Draft
@@ -36,7 +37,8 @@ def fit_length(draft: Draft, tokens: int, *, is_pretrained: bool) -> None:
 
     recipe_steps = draft.get("training.steps")
     epochs, most = (PRETRAINED_EPOCHS, PRETRAINED_STEPS) if is_pretrained else (EPOCHS, recipe_steps)
-    interval = draft.get("semi_sync.sync_every", 1)
+    syncs_every_step = method_traits(draft.get("semi_sync.method", "diloco")).per_step
+    interval = 1 if syncs_every_step else draft.get("semi_sync.sync_every", 1)
     fitting = int(epochs * steps_per_epoch) // interval * interval
     steps = max(min(fitting, most), 2 * interval)
     extent = f"{steps / steps_per_epoch:.2g} epochs of the text"

@@ -27,7 +27,7 @@ from torchtitan_diloco.trainer import DiLoCoTrainer
 HERE = "tests.integration.accelerator.test_cuda_graphs"
 COMMON = (
     "training.steps=22 training.global_batch_size=4 optimizer.lr=0.003 validation.freq=5 validation.sequences=3 "
-    "loss.num_chunks=2 semi_sync.sync_every=2 checkpoint.interval=9"
+    "loss.num_chunks=2 semi_sync.sync_every=2 checkpoint.interval=9 island.rewarm_steps=2"
 )
 SMALL = "model.dim=16 model.n_heads=2 model.n_kv_heads=2 model.ffn_dim=32"
 EXPERTS = "job.base=tests.helpers.small_experts:config model.name=qwen3 model.flavor=debugmodel_moe"
@@ -61,7 +61,6 @@ def job(*, run: str, settings: str, heals: bool = False, per_pass: bool = False)
     with (
         mock.patch.object(DiLoCoTrainer, "train_step", disturbed),
         mock.patch.object(LossLevel, "has_risen", return_value=True),
-        mock.patch("torchtitan_diloco.titan.method_setup.DEFAULT_STEPS", 2),  # shortens the probation
     ):
         islands.run_to_the_end(config)
     return torch.sim.counters()["graph_replays"]

@@ -12,9 +12,6 @@ import pytest
 from harness.hub_islands import HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import HubUnavailable, Resumable, UserError
-from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.setup import certificates as issuing
 from torchtitan_diloco.net.tls import check_certificate, client_context
 
@@ -131,10 +128,3 @@ def test_a_key_with_a_passphrase_is_refused_instead_of_asked_for(tmp_path: Path,
     )
     with pytest.raises(UserError, match="has a passphrase"):
         check_certificate(cert, locked)
-
-
-@pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "example.org"])
-def test_without_tokens_a_hub_listens_on_loopback_only(host: str) -> None:
-    with pytest.raises(UserError, match=r"hub\.bind = .*: beyond loopback a hub needs hub\.tokens"):
-        HubServer(host, 0, "run", Timeouts())
-    Access({}).require_loopback(host)

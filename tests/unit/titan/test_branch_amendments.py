@@ -114,7 +114,7 @@ def decide(point, lr=1e-3, sync_every=2, weights=(1.0, 1.0), renamed=False, **ad
     """Return the inherited values, with the sources under their folders' names, and the warnings."""
     stored = point.record["order"]["sources"]
     sources = {
-        name + "x" * renamed: source | {"weight": weight}
+        name + "x" * renamed: source | {"weight": weight, "setting": "tokens" if weight == 1 else weight}
         for (name, source), weight in zip(stored.items(), weights, strict=True)
         if weight is not None
     }

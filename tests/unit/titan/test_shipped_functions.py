@@ -27,7 +27,7 @@ if V04:
         "optim",
         *(f"model.{name}.feed_forward.router" for name in ("layers", "mtp_layers")),
     }
-CHANGED = {"dump_folder"}
+CHANGED = {"dump_folder", "checkpoint.enable", "checkpoint.last_save_model_only"}
 if V04:  # a disabled component is an object instead of None, and a CPU does not compile
     CHANGED |= {"checkpointer", "validator", "model.local_compile.regions", "model.local_compile_regions"}
 
