@@ -104,6 +104,7 @@ def test_a_run_moves_to_the_later_version_and_back_with_the_same_losses(
     run = held_out_run.write_run(
         tmp_path / "run", model=model, layers=2, semi_sync='method = "diloco", sync_every = 2, fragments = 2'
     )
+    settings += " checkpoint.keep_latest_k=0"
     # gpt_oss would compute everything in bfloat16, where the versions' losses differ by about 1%.
     call = "train_in_float32" if model == "gpt_oss" else "train"
     expected = train(OLD, {run: (1, settings)}, call)[run]

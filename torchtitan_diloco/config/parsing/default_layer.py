@@ -175,7 +175,7 @@ class DefaultLayer:
                         layer.where[key] = origins[default]
 
     def _note_unused_edition(self, of_edition: Values, stored: Values) -> None:
-        unset = (of_edition.keys() & stored.keys() & defaults.KEYS) - self._given[0]
+        unset = (of_edition.keys() & stored.keys() & defaults.KEYS) - {*self._given[0], *AUTO_KEYS}
         if self._written_edition() and any(of_edition[key] != stored[key] for key in unset):
             message = f"{EDITION}: has no effect, because the run keeps the defaults that it began with"
             self.notes.append(Finding(message, "remove it, or give a new run another job.name"))

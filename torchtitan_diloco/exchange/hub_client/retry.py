@@ -94,7 +94,7 @@ class RetryPolicy:
             return str(refusal)
         if refusal.kind == "forbidden":
             return (
-                f"transport.token_file ({self._token_file or 'which is empty'}): the hub does not let island {self._island} "
+                f"transport.token_file ({self._token_file or 'not set'}): the hub does not let island {self._island} "
                 f"in: {refusal}; {token_remedy(self._token_file, self._island)}"
             )
         sentence = f"the hub refuses island {self._island}: {refusal}"

@@ -63,7 +63,7 @@ class Access:
             return
         scheme, _, token = (authorization or "").partition(" ")
         if scheme.lower() != "bearer" or not token:
-            raise RequestError("forbidden", "this hub requires a token, but none was sent")
+            raise RequestError("forbidden", "this server requires a token, but none was sent")
         name = self._name(token.strip())
         if name is None:
             self._count(_network(peer))
