@@ -164,8 +164,8 @@ def test_export_and_eval_use_the_trained_model(place, trunk, tmp_path, capsys):
     assert ("model.rope_theta was 1000.0" in capsys.readouterr().out) == (place == "run")
     original = save_tokenizer(tmp_path / "original")
     assert json.loads((tmp_path / "hf/config.json").read_text())["rope_theta"] == 1000
-    for name in ("chat_template.jinja", "training_tokenizer/tokenizer.json"):
-        assert (tmp_path / "hf" / name).read_bytes() == (original / Path(name).name).read_bytes()
+    for name in ("chat_template.jinja", "tokenizer.json"):
+        assert (tmp_path / "hf" / name).read_bytes() == (original / name).read_bytes()
     assert evaluate(run)["loss"] == pytest.approx(validations(trunk)[step], rel=1e-5)
 
 

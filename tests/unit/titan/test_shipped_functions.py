@@ -29,6 +29,7 @@ if V04:
     }
 CHANGED = {"dump_folder", "checkpoint.enable", "checkpoint.last_save_model_only"}
 if V04:  # a disabled component is an object instead of None, and a CPU does not compile
+    CHANGED.add("checkpointer.last_save_model_only")
     CHANGED |= {"checkpointer", "validator", "model.local_compile.regions", "model.local_compile_regions"}
 
 

@@ -21,9 +21,10 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 from harness.events import events
 from tests.helpers import held_out_run, team_project, tiny
 from tests.helpers.team_project import ALONE, island_config, train_island
-from torchtitan_diloco import assets, cli, configure
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
+from torchtitan_diloco import assets, cli
+from torchtitan_diloco.config import stored_defaults
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.migrations.defaults import defaults_of
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.v04 import cpu as kernels
 from torchtitan_diloco.titan.v04 import differences
@@ -216,8 +217,8 @@ def test_only_a_run_of_an_earlier_release_keeps_the_flavor_of_03(settings, flags
         return replace(deepseek_v3_debugmodel(), hf_assets_path="bundled:bpe2048")
 
     team_project.register(monkeypatch, function)
-    record = None if settings is None else ModelRecord({}, settings)
-    monkeypatch.setattr(configure, "resumed_record", lambda config: record)
+    stored = {} if settings is None else defaults_of(settings, {})
+    monkeypatch.setattr(stored_defaults, "at_site", lambda config, folder: stored)
     config = island_config(*flags)
     assert (config.model.norm.eps == function().model.norm.eps) == (version == "installed")
     assert json.dumps(config.recorded_settings["model"]["flavor_version"]) == f'"{version}"'
