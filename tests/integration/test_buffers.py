@@ -157,7 +157,8 @@ def test_a_run_of_0_8_0_keeps_its_rule_after_a_resume_and_at_a_new_site(sites, r
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
 def test_a_new_site_that_arrives_before_a_stopped_run_resumes_takes_its_defaults(sites, transport):
     sites.serve(transport)
-    stop(sites.train(0, "--job.edition 1 --semi_sync.found any"), 0)
+    alone = "--lighthouse.patience_s 20" if transport == "gloo" else ""
+    stop(sites.train(0, f"--job.edition 1 --semi_sync.found any {alone}"), 0)
     new = sites.start(1, "--island.amend --semi_sync.found any")
     new.until(lambda: "Training starts" in new.output)
     resumed = sites.train(0, "--semi_sync.found any")

@@ -231,7 +231,7 @@ def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], list[str
 
 def _effective_setup(document: dict[str, Any], island: int) -> list[str]:
     """Return the island's slurm.setup in a run's file. That of its [[islands]] table replaces the shared one."""
-    own = next((table for table in document.get("islands", ()) if table["id"] == island), {})
+    own: dict[str, Any] = next((table for table in document.get("islands", ()) if table["id"] == island), {})
     owner = own if "setup" in own.get("slurm", {}) else document
     lines: list[str] = owner.setdefault("slurm", {}).setdefault("setup", [])
     return lines

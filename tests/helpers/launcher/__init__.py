@@ -24,6 +24,7 @@ hf_assets_path = "bundled:bpe2048"
 [training]
 steps = 10
 [semi_sync]
+sync_every = 100 # the fake checkpoints store no defaults
 method = "none"
 """
 

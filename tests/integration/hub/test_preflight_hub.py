@@ -82,7 +82,7 @@ def test_a_run_may_have_any_name(name: str, tmp_path: Path, monkeypatch: pytest.
             "does not know this token",
             "hub.tokens has for island-1",
         ),
-        ({"token": ""}, "requires a token", "give transport.token_file"),
+        ({"token": ""}, "does not know this token", "give transport.token_file"),
         ({"island": 0}, "may not act as island 0", "hub.tokens has for island-0"),
         ({"run": "yesterday"}, f"this hub serves run {RUN}, and job.name is yesterday", "the hub's job.name"),
     ],

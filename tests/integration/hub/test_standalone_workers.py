@@ -12,6 +12,7 @@ import torch
 import xxhash
 
 from harness.hub_islands import RUN, HubIsland, together
+from tests.helpers.access import as_owner
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.hub_proxy import FAULTS, HubProxy, at_random
 from tests.helpers.hub_secrets import SECRET, private
@@ -33,6 +34,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import CHECKSUM
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND
 from torchtitan_diloco.net.http_client import RUN as RUN_HEADER
+from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.outer.quorum import Member
 
@@ -49,7 +51,7 @@ def tokens(tmp_path: Path) -> str:
 
 def say(worker: WorkerServer, path: str, secret: str, start: str, run: str = RUN) -> tuple[int, str]:
     headers = {"authorization": f"Bearer {secret}", START: start, RUN_HEADER: run}
-    body = {"serial": 1, "uploads": [], "drop": []}
+    body = THIS_RELEASE.to_json() if path == "/worker/begin" else {"serial": 1, "uploads": [], "drop": []}
     answer = httpx.post(worker.url + path, json=body, headers=headers, trust_env=False)
     return answer.status_code, answer.text
 
@@ -85,7 +87,7 @@ def test_what_a_hub_had_at_a_worker_is_gone_with_the_next_start_of_it(make_worke
     new.begin("2 b")
     with pytest.raises(Fenced, match="a newer hub, epoch 2"):
         old.do("write", file="f", name=name, key=handle.key)
-    who = {RUN_HEADER: RUN, ISLAND: "0", INCARNATION: "a"}
+    who = {RUN_HEADER: RUN, ISLAND: "0", INCARNATION: "a", **as_owner()}
     answer = httpx.get(handle.place, params={"offset": 0, "size": 8}, headers=who, trust_env=False)
     assert answer.status_code == 410
     assert not (folder / "f").exists()
