@@ -157,11 +157,11 @@ def test_a_run_of_0_8_0_keeps_its_rule_after_a_resume_and_at_a_new_site(sites, r
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
 def test_a_new_site_that_arrives_before_a_stopped_run_resumes_takes_its_defaults(sites, transport):
     sites.serve(transport)
-    alone = "--lighthouse.patience_s 20" if transport == "gloo" else ""
-    stop(sites.train(0, f"--job.edition 1 --semi_sync.found any {alone}"), 0)
-    new = sites.start(1, "--island.amend --semi_sync.found any")
+    alone = "--semi_sync.found any" if transport == "hub" else ""  # with a Lighthouse, island 0 starts alone
+    stop(sites.train(0, f"--job.edition 1 {alone}"), 0)
+    new = sites.start(1, f"--island.amend {alone}")
     new.until(lambda: "Training starts" in new.output)
-    resumed = sites.train(0, "--semi_sync.found any")
+    resumed = sites.train(0, alone)
     sites.merged(new, 1)
     assert RESTART in new.output and RESTART not in resumed.output
 
