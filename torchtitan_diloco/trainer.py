@@ -41,7 +41,7 @@ from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
-from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan import cpu, model_outputs
 from torchtitan_diloco.titan.api import (
     DataloaderExhaustedError,
     backward_passes,
@@ -136,6 +136,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             folded = FoldedData(config.loader_ranks, config.island.id, config.semi_sync.num_islands)
             config.dataloader = folded.intercept(config.dataloader)
         identity = architecture(config.model_spec)  # before TorchTitan adapts the config to the job
+        config.agreement |= model_outputs.as_settings(config)  # while the device is still empty
         with without_message("Pipeline Parallel loss is not visible"):
             super().__init__(config)
         cpu.adapt_model(self.model_parts)
@@ -260,6 +261,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         """Join the run and return the batches. Called once, between loading the checkpoint and the first step."""
         self.trace.step = self.step
         self.train_timeout.loaded_step = self.step
+        self._exchanged.masters.follow_all()  # the checkpoint may have had the weights alone
         apply_schedule(self.lr_schedulers)
         if isinstance(self.checkpointer, IslandCheckpointManager):
             self.step = start_branch(self.checkpointer, self.method, self._setup, self.step)

@@ -7,6 +7,7 @@ activation checkpointing, in parallelism and in their TorchTitan version.
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 from torch import nn
@@ -16,6 +17,7 @@ from torch.distributed.tensor import DTensor
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.device_copies import DeviceCopies
 from torchtitan_diloco.island.group import GATEWAY, Channel, IslandGroup
+from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.routing import Route, Shards
 from torchtitan_diloco.island.sharding import Box, Layout, Report, UnsupportedLayout, box_of
 from torchtitan_diloco.island.staging import Staging
@@ -56,9 +58,14 @@ class IslandParameters:
         group: IslandGroup,
         omit: Collection[str] = (),
         averaged: Collection[str] = (),
+        masters: MasterCopies | None = None,
     ) -> None:
-        """``omit`` names the tensors that are not exchanged, and ``averaged`` the buffers that the run averages."""
+        """``omit`` names the tensors that are not exchanged, and ``averaged`` the buffers that the run averages.
+
+        Each write of a parameter also moves its ``masters``.
+        """
         self.group = group
+        self.masters = masters or MasterCopies()
         model_parts = list(model_parts)
         self._sharded = modules_of_type(model_parts, FSDPModule)
         self._local: dict[str, CanonicalTensor] = {}
@@ -184,6 +191,7 @@ class IslandParameters:
                     held.copy_(moved.clamp_(torch.minimum(values, base), torch.maximum(values, base)))
                 else:
                     held.copy_(values.sub_(before.to(held.dtype)).add_(base))
+                self._move_masters(shard)
 
     # ---- between host memory and the gateways, from any thread with its own channel --------------------------------
 
@@ -251,6 +259,10 @@ class IslandParameters:
                     values = values.to(held.device, non_blocking=True)
                     values = held.float() * alpha + values * (1.0 - alpha)
                 held.copy_(values, non_blocking=True)
+                self._move_masters(shard)
+
+    def _move_masters(self, shard: "Shard") -> None:
+        self.masters.follow(self._local[shard.piece.spec.name].source, partial(self._view, shard))
 
     def _shards(self, fragment: Fragment, rank: int, only_sent: bool = False) -> list["Shard"]:
         """Return a rank's shards of a fragment, in piece order."""

@@ -5,13 +5,14 @@ The islands have identical layouts, so rank r holds the same shards on each and 
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
 
+from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.titan.tensors import model_parameters, model_tensors, modules_of_type
 from torchtitan_diloco.titan.utils import init_optim_state
@@ -27,6 +28,7 @@ class Replica:
     model_parts: Sequence[nn.Module]
     optimizers: Sequence[Optimizer]
     backwards: int = 1
+    masters: MasterCopies = field(default_factory=MasterCopies)
 
     # ---- gradients -------------------------------------------------------------------------------------------------
 

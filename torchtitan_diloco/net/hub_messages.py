@@ -25,6 +25,7 @@ from torchtitan_diloco.errors import OtherRelease
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.validation import described
+from torchtitan_diloco.outer import model_outputs
 from torchtitan_diloco.outer.amendments import TOKENS, differences, differing_values
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.compared import UNFUSED_RDA, describe_differences
@@ -76,6 +77,7 @@ CHANGEABLE = (
     "data.assignment",
     "data.loader_ranks",
     UNFUSED_RDA,
+    model_outputs.SETTING,
 )
 """Prefixes of the settings that ``island.amend`` may change, apart from ``_PARTITION``. No other setting may change."""
 _PARTITION = ("semi_sync.fragment", "semi_sync.module_fqns_per_fragment")
@@ -98,6 +100,7 @@ _RequiredSettings = TypedDict(
         "training.steps": _Count,
         "training.tokens": NotRequired[_Count | None],
         "model.identity": NotRequired[dict[str, Any]],
+        "model.outputs": NotRequired[model_outputs.ModelOutputs],
         "data.first_sequence": NotRequired[FirstSequence],
         "semi_sync.outer.lr": _Factor,
         "semi_sync.outer.momentum": _Factor,

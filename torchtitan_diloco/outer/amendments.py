@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
-from torchtitan_diloco.outer import first_sequence
+from torchtitan_diloco.outer import first_sequence, model_outputs
 from torchtitan_diloco.outer.identity import CHAT_ENCODING, IDENTITY, changed, identity_in
 from torchtitan_diloco.outer.registry import Shape
 
@@ -138,10 +138,15 @@ def differing_values(
         keys.discard(CHAT_ENCODING)
     if first_sequence.is_same_data(mine.get(first_sequence.SETTING), theirs.get(first_sequence.SETTING)):
         keys.add(first_sequence.SETTING)
+    if not model_outputs.is_other_function(
+        mine.get(model_outputs.SETTING), theirs.get(model_outputs.SETTING)
+    ):
+        keys.discard(model_outputs.SETTING)
     values = {key: (mine.get(key), theirs.get(key)) for key in keys}
     my_model = identity_in(mine)
     their_model = identity_in(theirs)
     for name in changed(my_model, their_model):
         if name not in but:
             values[name] = my_model[name], their_model[name]
+            values.pop(model_outputs.SETTING, None)  # this explains the other outputs
     return dict(sorted(values.items()))

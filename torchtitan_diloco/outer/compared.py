@@ -6,7 +6,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from torchtitan_diloco.outer import first_sequence
+from torchtitan_diloco.outer import first_sequence, model_outputs
 from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS
 
 MANIFEST = "data.manifest"
@@ -41,5 +41,7 @@ def describe_differences(values: Mapping[str, tuple[Any, Any]], there: str = "th
 def _describe(key: str, mine: Any, theirs: Any, there: str) -> str:
     if key == first_sequence.SETTING:
         return first_sequence.describe_same_data(mine, theirs)
+    if key == model_outputs.SETTING:
+        return model_outputs.describe_other_function(mine, theirs, there)
     hint = f" ({_HINTS[key]})" if key in _HINTS else ""
     return f"{key}: {mine!r} here, {theirs!r} {there}{hint}"

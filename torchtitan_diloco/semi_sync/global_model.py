@@ -20,8 +20,9 @@ def global_model(method: SemiSync, setup: Setup) -> Iterator[None]:
     saved = [shard.to("cpu", copy=True) for shard in shards]
     load = method.data_path.load if isinstance(method, OuterLoop) else setup.parameters.scatter
     try:
-        for fragment, values in fragments:
-            load(fragment, values)
+        with setup.replica.masters.left_alone():
+            for fragment, values in fragments:
+                load(fragment, values)
         # Wait for the scatter here, since model collectives have a short timeout.
         setup.group.any(flag=False)
         yield

@@ -19,6 +19,7 @@ from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
+from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import TOGETHER, Trace
@@ -36,6 +37,7 @@ from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.lr_schedule import move_schedule
 from torchtitan_diloco.titan.monitoring import site_name
+from torchtitan_diloco.titan.own_optimizer import checked_masters
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers, check_groups, group_numbers
 from torchtitan_diloco.titan.probe import probe_logits
 from torchtitan_diloco.titan.tensors import buffer_names
@@ -67,6 +69,7 @@ def build_setup(
         from_milestone = is_milestone(Path(config.checkpoint.initial_load_path or ""))
         rewarm_steps = DEFAULT_STEPS if built_in and (transport.uses_hub or from_milestone) else 0
     trainer.checkpointer.has_hub = built_in and transport.uses_hub
+    masters = checked_masters(trainer, group)
     return Setup(
         config=config.semi_sync,
         steps=config.training.steps,
@@ -75,7 +78,7 @@ def build_setup(
         started=started,
         run_id=os.environ.get(RUN_ID, config.run_name),
         group=group,
-        parameters=_exchanged_parameters(trainer, group),
+        parameters=_exchanged_parameters(trainer, group, masters),
         trace=trace,
         drain=drain,
         make_transport=partial(make_transport, *network),
@@ -102,12 +105,12 @@ def build_setup(
         step_tokens=trainer.tokens_per_step,
         rollback_rewarm_steps=DEFAULT_STEPS if config.island.rewarm_steps is None else rewarm_steps,
         replica=Replica(
-            trainer.model_parts, trainer.optimizers.optimizers, trainer.gradient_accumulation_steps
+            trainer.model_parts, trainer.optimizers.optimizers, trainer.gradient_accumulation_steps, masters
         ),
     )
 
 
-def _exchanged_parameters(trainer: Trainer, group: IslandGroup) -> IslandParameters:
+def _exchanged_parameters(trainer: Trainer, group: IslandGroup, masters: MasterCopies) -> IslandParameters:
     config, traits = trainer.config, trainer.config.semi_sync.traits
     omit = frozen.freeze(trainer.model_parts, config.freeze, group)
     keep = config.island.exchange_frozen or traits.per_step or traits.standalone
@@ -115,7 +118,7 @@ def _exchanged_parameters(trainer: Trainer, group: IslandGroup) -> IslandParamet
         keep = group.broadcast(group.rank == 0 and frozen.were_exchanged(Path(trainer.checkpointer.folder)))
     averaged = _averaged_buffers(trainer, group) if traits.has_slots else []
     config.agreement.update(buffers.as_settings(averaged))
-    return IslandParameters(trainer.model_parts, group, () if keep else omit, averaged)
+    return IslandParameters(trainer.model_parts, group, () if keep else omit, averaged, masters)
 
 
 def _averaged_buffers(trainer: Trainer, group: IslandGroup) -> list[str]:

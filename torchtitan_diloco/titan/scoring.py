@@ -28,8 +28,7 @@ class Scorer:
         self._length = run.training.seq_len
         _, architecture, model = build_model(run, to_run=True)
         self._model: Any = model
-        # As in TorchTitan's trainer, other attention than these two gets no mask.
-        self._is_masked = V04 or any(architecture.traverse((FlexAttention.Config, VarlenAttention.Config)))
+        self._architecture = architecture
         self._model.to_empty(device=utils.device_type)
         self._model.init_weights(buffer_device=None)  # also ties weights and fills the RoPE cache
         loaded: set[str] = set()
@@ -60,12 +59,7 @@ class Scorer:
     @torch.no_grad()
     def logits(self, inputs: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
         """Return logits of shape (sequences, length, vocabulary)."""
-        if not V04:
-            masks = self._model.get_attention_masks(positions=positions) if self._is_masked else None
-            return self._model(inputs, positions=positions, attention_masks=masks)
-        masks = attention_metadata(self._model, positions.flatten(), inputs.shape[1])
-        logits = self._model(inputs.flatten(), positions=positions.flatten(), attention_metadata=masks)
-        return logits.unflatten(0, inputs.shape)
+        return whole_logits(self._model, self._architecture, inputs, positions)
 
     def sample(self, prompt: Sequence[int], temperature: float, top_k: int) -> Iterator[int]:
         """Yield the tokens that continue ``prompt``. Each takes a pass over at most one training sequence."""
@@ -77,3 +71,17 @@ class Scorer:
             place = torch.multinomial((likeliest.values / temperature).softmax(0), 1) if temperature else 0
             ids.append(int(likeliest.indices[place]))
             yield ids[-1]
+
+
+def whole_logits(
+    model: Any, architecture: Any, inputs: torch.Tensor, positions: torch.Tensor
+) -> torch.Tensor:
+    """Return the logits of a model from `build_model`, of shape (sequences, length, vocabulary)."""
+    if not V04:
+        # As in TorchTitan's trainer, other attention than these two gets no mask.
+        is_masked = any(architecture.traverse((FlexAttention.Config, VarlenAttention.Config)))
+        masks = model.get_attention_masks(positions=positions) if is_masked else None
+        return model(inputs, positions=positions, attention_masks=masks)
+    masks = attention_metadata(model, positions.flatten(), inputs.shape[1])
+    logits = model(inputs.flatten(), positions=positions.flatten(), attention_metadata=masks)
+    return logits.unflatten(0, inputs.shape)

@@ -19,6 +19,7 @@ from torchtitan_diloco.hub.storage.store import Snapshot, Store, StoredState
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer import model_outputs
 from torchtitan_diloco.outer.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.budget import highest_budget
 from torchtitan_diloco.outer.defaults import RunDefaults
@@ -170,10 +171,13 @@ class HubRun:
         self.spec = replace(self.spec, defaults=defaults.values)
 
     def offer_identity(self, spec: RunSpec) -> None:
-        """Take the model's identity from a joining island if the run has none, as after an upgrade."""
+        """Take the model's identity and outputs from a joining island if the run has none, as after an upgrade."""
         assert self.spec is not None
         if (identity := identity_in(spec.settings)) and not identity_in(self.spec.settings):
             self.spec = replace(self.spec, settings={**self.spec.settings, **as_settings(identity)})
+        outputs = spec.settings.get(model_outputs.SETTING)
+        if outputs and model_outputs.SETTING not in self.spec.settings:
+            self.spec = replace(self.spec, settings={**self.spec.settings, model_outputs.SETTING: outputs})
 
     def adopt(self, state: OuterState) -> None:
         """Continue from an uploaded or rolled-back state. Requests for the open slots then return "behind"."""

@@ -260,6 +260,7 @@ class Quorum:
     def _take(self, source: Record, taken: Sequence[tuple[torch.Tensor, torch.Tensor]], began: float) -> None:
         for tensor, buffer in taken:
             tensor.copy_(buffer)
+        self._replica.masters.follow_all()
         if not source.moments:
             self._replica.drop_moments()
         self._replica.reshard()
