@@ -31,7 +31,7 @@ MOVE = SCALE / 8
 FIRST_RATE = 1e-2
 MAX_RATE = 1e2
 RATES_AFTER = (0.0,) * 23 + (1e-4,)
-"""The learning rates after the write. Lookahead returns only every 5 to 20 steps, and some optimizers skip a step whose rate is zero."""
+"""The rates after the write. Lookahead returns only every 5 to 20 steps, and some optimizers skip a rate of zero."""
 MAX_UNDONE = 0.05
 MIN_COSINE = 0.8
 """A difference counts as a return only if it points towards the old weights, which noise does not."""

@@ -31,11 +31,16 @@ def tolerance(one: ModelOutputs, other: ModelOutputs) -> float:
     return max(MIN_TOLERANCE, NOISE_FACTOR * one["noise"], NOISE_FACTOR * other["noise"])
 
 
+def are_comparable(one: ModelOutputs | None, other: ModelOutputs | None) -> bool:
+    """Return whether both outputs are known, and belong to the same weights and tokens."""
+    if not (one and other):
+        return False
+    return one["inputs"] == other["inputs"] and len(one["losses"]) == len(other["losses"]) > 0
+
+
 def is_other_function(one: ModelOutputs | None, other: ModelOutputs | None) -> bool:
     """Return whether two islands' outputs differ by more than rounding explains. Unknown outputs are no difference."""
-    if not (one and other) or one["inputs"] != other["inputs"]:
-        return False
-    if not len(one["losses"]) == len(other["losses"]) > 0:
+    if not (one and other and are_comparable(one, other)):
         return False
     return distance(one["losses"], other["losses"]) > tolerance(one, other)
 

@@ -36,11 +36,12 @@ class BuiltModel(NamedTuple):
     module: Any
 
 
-def build_model(run: RunConfig, *, to_run: bool = False) -> BuiltModel:
+def build_model(run: RunConfig, *, to_run: bool = False, keeps_precision: bool = False) -> BuiltModel:
     """Build a run's model. Raises UserError.
 
     As in TorchTitan's trainer, the config comes from `run_model`, is updated from the trainer's config, and then gets the
-    overrides. ``to_run`` prepares it for forward passes on this machine's device.
+    overrides. ``to_run`` prepares it for forward passes on this machine's device. A CPU then computes in float32,
+    unless ``keeps_precision``.
     """
     is_own = is_user_base(run.job.base)
     if to_run:
@@ -55,7 +56,7 @@ def build_model(run: RunConfig, *, to_run: bool = False) -> BuiltModel:
             seq_len=run.training.seq_len, mixed_precision_param=run.training.mixed_precision_param
         )
         config = trainer_config(Trainer.Config, RunConfig(training=training), model_spec=spec)
-        cpu.adapt_config(config)
+        cpu.adapt_config(config, ["training.mixed_precision_param"] if keeps_precision else [])
         dtype = getattr(torch, config.training.mixed_precision_param)
         if getattr(spec.model, "mtp_layers", None):  # only the next token is scored
             spec.model.mtp_layers = []

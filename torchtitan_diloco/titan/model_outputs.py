@@ -19,6 +19,7 @@ from typing import NamedTuple
 import msgspec
 import torch
 from torch import nn
+from torchtitan.distributed import utils as dist_utils
 from torchtitan.tools import utils
 
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -27,6 +28,12 @@ from torchtitan_diloco.titan.build import build_model
 from torchtitan_diloco.titan.scoring import whole_logits
 from torchtitan_diloco.titan.tensors import model_tensors
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+from torchtitan_diloco.titan.version import V04
+
+if V04:
+    from torchtitan.quantization.utils import has_quantization
+else:
+    from torchtitan.components.quantization.utils import has_quantization
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +50,9 @@ ASSUMED_NOISE = 0.05
 """For a model that runs in only one precision: the noise, as a share of the standard deviation of the losses."""
 
 
-class _Pass(NamedTuple):
+class Pass(NamedTuple):
+    """The result of `score`, with the fields of `ModelOutputs`."""
+
     inputs: str
     losses: list[float]
 
@@ -64,9 +73,9 @@ def measure(run: RunConfig) -> ModelOutputs | None:
         training = replace(run.training, mixed_precision_param=precision)
         try:
             with _apart(seed) as device:
-                passes.append(_score(replace(run, training=training), device))
+                passes.append(score(replace(run, training=training), device))
         except Exception as error:  # noqa: BLE001  (the user's code can raise anything)
-            problem = f"{type(error).__name__}: {error}"
+            problem = f"{type(error).__name__}: {error}".splitlines()[0]
     if not passes:
         if os.environ.get("RANK", "0") == "0":
             logger.warning(
@@ -100,6 +109,7 @@ def _apart(seed: int) -> Iterator[torch.device]:
             torch.compiler.set_stance("force_eager"),
             warnings.catch_warnings(action="ignore"),
             torch.no_grad(),
+            _without_meshes(),
         ):
             torch.default_generator.manual_seed(seed)
             if device.type != "cpu":
@@ -111,8 +121,23 @@ def _apart(seed: int) -> Iterator[torch.device]:
             utils.device_module.empty_cache()
 
 
-def _score(run: RunConfig, device: torch.device) -> _Pass:
-    _, architecture, model = build_model(run, to_run=True)
+@contextmanager
+def _without_meshes() -> Iterator[None]:
+    """Turn off the annotations of TorchTitan 0.3's default backend, which need the trainer's meshes."""
+    if V04:
+        yield
+        return
+    backend = dist_utils.get_spmd_backend()
+    dist_utils.set_spmd_backend("partial_dtensor")
+    try:
+        yield
+    finally:
+        dist_utils.set_spmd_backend(backend)
+
+
+def score(run: RunConfig, device: torch.device) -> Pass:
+    """Score the tokens once, in the precision of ``run``. Call without autograd."""
+    _, architecture, model = build_model(run, to_run=True, keeps_precision=True)
     _fill(model, device)
     model.eval()
     length = min(LENGTH, run.training.seq_len)
@@ -125,8 +150,10 @@ def _score(run: RunConfig, device: torch.device) -> _Pass:
     if not losses.isfinite().all():
         raise FloatingPointError("its loss is not finite")
     shapes = sorted((name, list(tensor.shape)) for name, tensor in model_tensors([model]))
-    inputs = hashlib.sha256(json.dumps([RECIPE, length, shapes]).encode()).hexdigest()[:16]
-    return _Pass(inputs, losses.tolist())
+    # Float8 at one site is a choice of precision, but it moves the losses further than bfloat16.
+    described = [RECIPE, length, shapes, has_quantization(architecture)]
+    inputs = hashlib.sha256(json.dumps(described).encode()).hexdigest()[:16]
+    return Pass(inputs, losses.tolist())
 
 
 def _fill(model: nn.Module, device: torch.device) -> None:

@@ -176,7 +176,9 @@ class HubRun:
         if (identity := identity_in(spec.settings)) and not identity_in(self.spec.settings):
             self.spec = replace(self.spec, settings={**self.spec.settings, **as_settings(identity)})
         outputs = spec.settings.get(model_outputs.SETTING)
-        if outputs and model_outputs.SETTING not in self.spec.settings:
+        if outputs and not model_outputs.are_comparable(
+            outputs, self.spec.settings.get(model_outputs.SETTING)
+        ):
             self.spec = replace(self.spec, settings={**self.spec.settings, model_outputs.SETTING: outputs})
 
     def adopt(self, state: OuterState) -> None:

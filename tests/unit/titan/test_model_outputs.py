@@ -1,0 +1,121 @@
+"""Islands compare what the user's model computes, whatever its source text and their own settings."""
+
+import sys
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torchtitan.config.override import derive
+from torchtitan.models.common import Embedding
+from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
+
+from tests.helpers import team_project
+from tests.helpers.team_project import PROJECT, island_config
+from torchtitan_diloco.outer.amendments import differences, differing_values
+from torchtitan_diloco.outer.compared import describe_differences
+from torchtitan_diloco.outer.identity import as_settings
+from torchtitan_diloco.outer.model_outputs import SETTING
+from torchtitan_diloco.titan import model_outputs
+
+sys.path.append(str(PROJECT))
+
+from sums import config_registry as team
+
+pytestmark = pytest.mark.ci
+TWO = 'job.base = "team:config"\nsemi_sync = {method = "diloco", num_islands = 2}\n'
+
+
+class Changed(Embedding):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Embedding.Config):
+        pass
+
+    def change(self, hidden):
+        return hidden
+
+    def forward(self, tokens):
+        return self.change(super().forward(tokens))
+
+
+def experts():
+    config = team.small()
+    config.model_spec = qwen3_moe_debug().model_spec
+    del config.model_spec.model.layers[2:]
+    return config
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    """Return a function that gives the compared settings of a site whose code changes the embeddings."""
+    monkeypatch.chdir(tmp_path)
+
+    def site(change=Changed.change, *flags, base=team.small):
+        def config():
+            config = base()
+            model = config.model_spec.model
+            model.tok_embeddings = derive(model.tok_embeddings, Changed.Config)
+            return config
+
+        monkeypatch.setattr(Changed, "change", change)
+        team_project.register(monkeypatch, config, TWO)
+        return model_outputs.as_settings(island_config(*flags))
+
+    return site
+
+
+@pytest.mark.parametrize("base", [team.small, pytest.param(experts, marks=pytest.mark.slow)])
+def test_a_factor_is_a_difference_and_rounding_is_none(site, base):
+    first = site(base=base)
+    rounded = site(lambda _, hidden: hidden * (1 + torch.finfo(torch.bfloat16).eps), base=base)
+    assert first != rounded and not differences(first, rounded, ())
+    values = differing_values(first, site(lambda _, hidden: hidden * 2, base=base), ())
+    assert "computes something else here than there" in describe_differences(values)
+
+
+def test_the_outputs_do_not_depend_on_an_islands_settings_or_on_dropout(site):
+    def dropout(module, hidden):
+        return torch.nn.functional.dropout(hidden, 0.5, module.training)
+
+    flags = (
+        "--training.local_batch_size=6",
+        "--training.seq_len=64",
+        "--training.dtype=bfloat16",
+        "--training.mixed_precision_param=bfloat16",
+        "--parallelism.tensor_parallel_degree=2",
+        "--debug.seed=7",
+    )
+    random_state = torch.get_rng_state()
+    assert SETTING in site() and site(dropout, *flags) == site()
+    assert torch.get_rng_state().equal(random_state)
+
+
+def test_a_model_that_is_random_in_evaluation_agrees_with_itself(site):
+    def noisy(seed):
+        generator = torch.Generator().manual_seed(seed)
+        return lambda _, hidden: hidden + torch.randn(hidden.shape, generator=generator).to(hidden.dtype)
+
+    assert not differences(site(noisy(0)), site(noisy(1)), ())
+
+
+def test_a_model_that_runs_only_in_bfloat16_is_compared_too(site):
+    def scaled(factor):
+        def change(_, hidden):
+            assert hidden.dtype == torch.bfloat16
+            return hidden * factor
+
+        return change
+
+    assert not differences(site(), site(scaled(1)), ())
+    assert differences(site(), site(scaled(2)), ()) == [SETTING]
+
+
+def test_a_model_that_needs_the_trainer_is_not_refused(site, caplog):
+    alone = site(lambda _, hidden: hidden.redistribute())
+    assert "islands cannot compare what it computes" in caplog.text
+    assert not differences(alone, site(), ())
+
+
+def test_a_changed_setting_is_named_instead_of_the_outputs(site):
+    one = site() | as_settings({"model.norm_eps": 1e-5})
+    other = site(lambda _, hidden: hidden * 2) | as_settings({"model.norm_eps": 1.0})
+    assert differences(one, other, ()) == ["model.norm_eps"]
