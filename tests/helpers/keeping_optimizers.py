@@ -2,6 +2,7 @@
 
 import os
 from dataclasses import dataclass
+from unittest import mock
 
 import torch
 from torchtitan.components.optimizer import OptimizersContainer, ParamGroupConfig
@@ -103,11 +104,18 @@ class LibraryMasters(OptimizersContainer):
         shards = [local_part(parameter) for parameter in self.wrapper.fp16_params]
         before = [shard.float() for shard in shards]
         self.wrapper.needs_sync = True
-        self.wrapper.step()
+        with mock.patch.object(torch, "_foreach_copy_", copy_each):  # DTensor lacks that operator
+            self.wrapper.step()
         if max(shard.shape[-1] for shard in shards) > 16:
             moves = ((new - old) * (old.abs() < 1 / 8) for old, new in zip(before, shards, strict=True))
             with open(f"moves-{os.getpid()}", "a") as file:
                 print(max(float(move.abs().max()) for move in moves), file=file)
+
+
+@torch.no_grad()
+def copy_each(targets, sources):
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
 
 
 def with_optimizer(config, container=Containers, name="Own", **arguments):

@@ -120,6 +120,7 @@ def test_a_site_with_other_model_code_is_refused_and_one_with_a_log_line_is_not(
     amend = ["--island.amend"] if sites.has_hub else []
     steps = len(run.events(0, "inner"))
     run = sites.start(0, *flags, *amend)
-    run.until(lambda: len(run.events(0, "inner")) > steps, HANG_S)
+    if sites.has_hub:  # only an island that is alone can amend
+        run.until(lambda: len(run.events(0, "inner")) > steps, HANG_S)
     sites.start(1, *flags)
     run.until(lambda: len(joint_merges(run)) > merged, HANG_S)

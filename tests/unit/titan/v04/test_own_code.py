@@ -25,7 +25,7 @@ from torchtitan_diloco import assets, cli
 from torchtitan_diloco.config import stored_defaults
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.migrations.defaults import defaults_of
-from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan import cpu, model_outputs
 from torchtitan_diloco.titan.v04 import cpu as kernels
 from torchtitan_diloco.titan.v04 import differences
 from torchtitan_diloco.titan.v04.batches import as_microbatch
@@ -64,6 +64,24 @@ class Momentum(torch.optim.SGD, optim.optimizer.BaseOptimizer):
 
     def __init__(self, config, *, params, **_):
         super().__init__(params, lr=config.lr, momentum=0.9)
+
+
+class WithMasters(Momentum):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Momentum.Config):
+        pass
+
+    def __init__(self, config, *, params, **_):
+        super().__init__(config, params=params)
+        self.masters = {each: each.detach().clone() for group in params for each in group["params"]}
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for parameter, master in self.masters.items():
+            parameter.copy_(master)
+        super().step()
+        for parameter, master in self.masters.items():
+            master.copy_(parameter)
 
 
 class Halving(optim.LRSchedulersContainer):
@@ -172,6 +190,21 @@ def test_one_island_equals_plain_torchtitan_bit_for_bit(monkeypatch):
         theirs = [parameter.full_tensor() for parameter in trainer.engine.model_parts[0].parameters()]
         trainer.close()
     assert all(torch.equal(*pair) for pair in zip(ours, theirs, strict=True))
+
+
+def test_master_copies_follow_the_syncs_and_the_outputs_are_compared(monkeypatch):
+    def train(optimizer):
+        def config():
+            config = derive(everything(), Trainer.Config)
+            config.optim.optimizer.optimizers = [optimizer.Config(pattern=".*")]
+            return config
+
+        text = 'job.base = "team:config"\nsemi_sync = {method = "diloco", num_islands = 1, sync_every = 2}\n'
+        team_project.register(monkeypatch, config, text + 'transport.kind = "memory"')
+        return train_island(f"--job.name={optimizer.__name__}")
+
+    assert train(WithMasters) == train(Momentum)
+    assert model_outputs.as_settings(island_config())
 
 
 def test_a_folded_loader_resumes_exactly(monkeypatch):
