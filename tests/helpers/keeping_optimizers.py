@@ -50,6 +50,20 @@ class InAttribute(Sign):
         return self.copies[id(parameter)]
 
 
+class FromTheStart(Sign):
+    """Creates its copies in the constructor, and relies on finding them in its state."""
+
+    def __init__(self, params):
+        super().__init__(params)
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                weights = parameter.detach().to(torch.float32, copy=True)
+                self.state[parameter] = {"w": weights, "momentum": torch.zeros_like(parameter)}
+
+    def weights(self, parameter):
+        return self.state[parameter]["w"]
+
+
 class InClosure(Sign):
     """Hides its copies from the island."""
 

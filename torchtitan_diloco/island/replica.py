@@ -29,6 +29,8 @@ class Replica:
     optimizers: Sequence[Optimizer]
     backwards: int = 1
     masters: MasterCopies = field(default_factory=MasterCopies)
+    renew_state: Callable[[], None] | None = None
+    """Restores the state that the optimizers had when they were built, if they had any."""
 
     # ---- gradients -------------------------------------------------------------------------------------------------
 
@@ -112,6 +114,8 @@ class Replica:
     def drop_moments(self) -> None:
         for optimizer in self.optimizers:
             optimizer.state.clear()
+        if self.renew_state:
+            self.renew_state()
 
     def layout(self) -> list[tuple[str, tuple[int, ...], tuple[int, ...], str]]:
         """Return each tensor's name, global shape, local shape and dtype. Equal on compatible ranks."""

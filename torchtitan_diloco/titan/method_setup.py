@@ -37,7 +37,7 @@ from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.lr_schedule import move_schedule
 from torchtitan_diloco.titan.monitoring import site_name
-from torchtitan_diloco.titan.own_optimizer import checked_masters
+from torchtitan_diloco.titan.own_optimizer import checked_masters, state_renewal
 from torchtitan_diloco.titan.param_groups import GroupedOptimizers, check_groups, group_numbers
 from torchtitan_diloco.titan.probe import probe_logits
 from torchtitan_diloco.titan.tensors import buffer_names
@@ -105,7 +105,11 @@ def build_setup(
         step_tokens=trainer.tokens_per_step,
         rollback_rewarm_steps=DEFAULT_STEPS if config.island.rewarm_steps is None else rewarm_steps,
         replica=Replica(
-            trainer.model_parts, trainer.optimizers.optimizers, trainer.gradient_accumulation_steps, masters
+            trainer.model_parts,
+            trainer.optimizers.optimizers,
+            trainer.gradient_accumulation_steps,
+            masters,
+            state_renewal(trainer),
         ),
     )
 

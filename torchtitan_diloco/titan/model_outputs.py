@@ -4,6 +4,7 @@ The model is built apart from the trainer's, unsharded and uncompiled. So the re
 or checkpoint, and training is not disturbed. Its matrices overlap in memory, so a model of any depth fits on one device.
 """
 
+import gc
 import hashlib
 import json
 import logging
@@ -118,6 +119,7 @@ def _apart(seed: int) -> Iterator[torch.device]:
     finally:
         logging.disable(level)
         if device.type != "cpu":
+            gc.collect()
             utils.device_module.empty_cache()
 
 

@@ -1,7 +1,8 @@
 """Make sure, before an island joins, that the user's optimizer continues from the parameters that a sync writes."""
 
+import gc
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -55,6 +56,30 @@ def checked_masters(trainer: Trainer, group: IslandGroup) -> MasterCopies:
     return MasterCopies(trainer.optimizers, parameters, outcome.masters)
 
 
+def state_renewal(trainer: Trainer) -> Callable[[], None] | None:
+    """Return a function that restores the state which the optimizers' constructors create, or None if they create none.
+
+    Such an optimizer cannot step with an empty state, as after a rollback. Call before loading a checkpoint.
+    """
+    if not any(optimizer.state for optimizer in trainer.optimizers.optimizers):
+        return None
+
+    def renew() -> None:
+        with _unnoticed(trainer.device):
+            fresh = _build(trainer, trainer.model_parts)
+        for optimizer, source in zip(trainer.optimizers.optimizers, fresh.optimizers, strict=True):
+            # The two differ in their parameters if those are master copies.
+            for parameter, twin in zip(_updated(optimizer), _updated(source), strict=True):
+                if twin in source.state:
+                    optimizer.state[parameter] = source.state.pop(twin)
+
+    return renew
+
+
+def _updated(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
 def _is_own(container: Any) -> bool:
     kinds = [type(container), *map(type, container.optimizers)]
     return any(not each.__module__.startswith("torch.") for kind in kinds for each in own_classes(kind))
@@ -77,6 +102,8 @@ def _run_trial(trainer: Trainer, group: IslandGroup, *, moves_masters: bool) -> 
                 )
         except Exception as error:  # noqa: BLE001  (the user's code can raise anything)
             problem = f"{type(error).__name__}: {error}"
+        if not is_small:
+            gc.collect()  # TorchTitan has turned the automatic collection off
         if not group.any(outcome is None):
             return outcome
     problem = next(filter(None, group.all_gather(problem)))
@@ -97,11 +124,14 @@ def _build(trainer: Trainer, model_parts: list[nn.Module]) -> Any:
 
 @contextmanager
 def _unnoticed(device: torch.device) -> Iterator[None]:
-    """Keep the trial out of the log, and restore the random numbers."""
+    """Keep a second optimizer out of the log and of the compiler's caches, and restore the random numbers."""
     level = logging.root.manager.disable
     logging.disable(logging.WARNING)
     try:
-        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
+        with (
+            torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type),
+            torch.compiler.set_stance("force_eager"),
+        ):
             yield
     finally:
         logging.disable(level)
@@ -110,7 +140,7 @@ def _unnoticed(device: torch.device) -> Iterator[None]:
 def _class_name(container: Any, parameter: torch.Tensor) -> str:
     """Name the user's class that updates a parameter. That is the container's if the optimizer is PyTorch's."""
     for optimizer in container.optimizers:
-        is_updated = any(each is parameter for group in optimizer.param_groups for each in group["params"])
+        is_updated = any(each is parameter for each in _updated(optimizer))
         if is_updated and not type(optimizer).__module__.startswith("torch."):
             return type(optimizer).__name__
     return type(container).__name__

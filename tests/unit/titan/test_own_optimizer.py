@@ -18,6 +18,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.master_copies import MasterCopies, find_masters
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.island.optimizer_trial import try_write
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.resets import Resets
 
 sys.path.append(str(PROJECT))
 
@@ -75,6 +77,21 @@ def test_copies_of_the_initial_weights_follow_a_warm_start(train):
     origin = Path("InState/run/island-0/checkpoint/step-8").resolve()
     flags = (f"--checkpoint.initial_load_path={origin}", "--checkpoint.initial_load_model_only=true")
     assert train(keeping.InAttribute, *flags) == train(keeping.Sign, *flags)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("factory", [keeping.FromTheStart, keeping.InAttribute])
+def test_master_copies_follow_a_reset_that_drops_the_optimizers_state(train, monkeypatch, factory):
+    after_inner_step = DiLoCo.after_inner_step
+
+    def with_reset(method, step, tokens):
+        if step == 5:
+            Resets(method).after_damage("rejected")
+        return after_inner_step(method, step, tokens)
+
+    undisturbed = train(keeping.InState)
+    monkeypatch.setattr(DiLoCo, "after_inner_step", with_reset)
+    assert train(factory) == train(keeping.Sign) != undisturbed
 
 
 def schedule_free(groups):
