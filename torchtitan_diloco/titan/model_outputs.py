@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 import torch
@@ -40,6 +40,7 @@ logger = logging.getLogger(__name__)
 
 RECIPE = 1
 """Raise this with any change of the weights or the tokens, because a hub stores its run's outputs."""
+PRECISIONS: tuple[Literal["float32", "bfloat16"], ...] = ("float32", "bfloat16")
 SEQUENCES = 4
 LENGTH = 32
 PERIOD = 1_000_003
@@ -70,7 +71,7 @@ def measure(run: RunConfig) -> ModelOutputs | None:
     """Score the tokens in float32 and in bfloat16. Return None, with a warning, if the model runs in neither."""
     passes = []
     problem = ""
-    for seed, precision in enumerate(("float32", "bfloat16")):
+    for seed, precision in enumerate(PRECISIONS):
         training = replace(run.training, mixed_precision_param=precision)
         try:
             with _apart(seed) as device:
