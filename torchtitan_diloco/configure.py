@@ -63,8 +63,10 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     from torchtitan_diloco.titan.dataloader import CorpusDataLoader
     from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
     from torchtitan_diloco.titan.model_check import check_outer_plugin
+    from torchtitan_diloco.titan.own_checks import require_loader_parts
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
+    require_loader_parts(resolved, resolved.config)
     config = with_cooldown(resolved.config)
     cooldown = config.training.cooldown_tokens
     check_outer_plugin(config)

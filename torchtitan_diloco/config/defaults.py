@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
+from torchtitan_diloco.config.own_loader import needs_parts, written_ranks
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS, SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import declared, get, keys, put
 from torchtitan_diloco.config.schema.markers import Kept, PerIsland
@@ -152,6 +153,15 @@ TABLE = (
         "With more fragments or a longer overlap than fit into 20 steps",
         _needs_longer_interval,
         {"semi_sync.sync_every": 100},
+    ),
+    Defaults(
+        "With several islands that share a loader of your own",
+        needs_parts,
+        {
+            "data.loader_ranks": Derived(
+                "the data-parallel ranks of the largest island in the file", written_ranks
+            )
+        },
     ),
     Defaults("With `[[data.sources]]`", lambda c: c.data.sources, {"data.held_out": 0.001}),
     Defaults(

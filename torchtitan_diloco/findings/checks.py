@@ -149,11 +149,12 @@ def own_code(run: Subject) -> Iterator[str]:
     """Name what islands change in the config of the user's function, and refuse what its components cannot do."""
     if is_user_base(run.config.job.base):
         from torchtitan_diloco.configure import own_code_findings
-        from torchtitan_diloco.titan.own_checks import require_optimizer_keys
+        from torchtitan_diloco.titan.own_checks import require_loader_parts, require_optimizer_keys
 
         for view in run.views:
             require_optimizer_keys(view, run.resolved.written)
             yield from own_code_findings(view)
+            require_loader_parts(run.resolved, view)
 
 
 def tensors(run: Subject) -> Iterator[str]:

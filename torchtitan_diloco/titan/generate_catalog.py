@@ -130,6 +130,14 @@ def overriding_class(base: str, component: str) -> str:
     return kind.__name__ if overridden(kind) else ""
 
 
+def has_unsplit_loader(run: RunConfig) -> bool:
+    """Return whether the run trains with a loader of the user's function whose documents an island cannot split."""
+    from torchtitan_diloco.data.reading.chat import chat_file
+    from torchtitan_diloco.titan.upstream_loader import is_splittable
+
+    return not (is_splittable(user_config(run.job.base).dataloader) or chat_file(run.training))
+
+
 def loads_tokenizer_files(base: str) -> bool:
     """Return whether the tokenizer of the user's function loads its files as TorchTitan's does."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer

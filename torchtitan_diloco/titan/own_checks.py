@@ -8,10 +8,13 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.checkpoint.model_record import resumed_record
+from torchtitan_diloco.config.own_loader import SETTING, needs_parts
 from torchtitan_diloco.config.own_tokenizer import own_tokenizer
+from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.outer.defaults import Source
 from torchtitan_diloco.titan.lr_schedule import require_lambda_schedule
 from torchtitan_diloco.titan.own_base import override_parts
 from torchtitan_diloco.titan.own_classes import class_of, overridden
@@ -64,6 +67,18 @@ def require_optimizer_keys(run: RunConfig, written: Collection[str]) -> None:
         require_places("optimizer", keys, [key for key in keys if f"optimizer.{key}" in values], name)
 
 
+def require_loader_parts(resolved: Resolved, run: RunConfig) -> None:
+    """Raise UserError if the islands of a new run would read the same data. ``run`` is one island's settings."""
+    is_new = resolved.defaults.source is Source.RELEASE and run.job.edition != 1
+    if is_new and not run.data.loader_ranks and SETTING not in resolved.written and needs_parts(run):
+        raise UserError(
+            f"{SETTING}: is not set, and the file does not give the islands' sizes, so all islands would read the same "
+            "data from the loader of job.base; set it to the data-parallel ranks of the largest island, or set "
+            "data.shared = false if each site has its own data. To join a run that has begun without it, set it to 0 "
+            "(docs/guides/own-code.md#split-your-loaders-data)"
+        )
+
+
 def part_notes(run: RunConfig, config: Any) -> Iterator[Finding]:
     """Say how the islands divide the function's data, and which features are off."""
     loader = class_of(config.dataloader).__name__
@@ -78,7 +93,7 @@ def part_notes(run: RunConfig, config: Any) -> Iterator[Finding]:
         yield Finding(f"job.base: the documents of {loader} are split among the islands", severity="note")
     elif is_shared:
         yield Finding(
-            f"data.loader_ranks: is not set, so {loader} does not know its island, and all islands may train on the "
+            f"data.loader_ranks: is 0, so {loader} does not know its island, and all islands may train on the "
             "same batches",
             "set it to the data-parallel ranks of the largest island, or set data.shared = false if your code "
             "splits the data by island (docs/guides/own-code.md#split-your-loaders-data)",

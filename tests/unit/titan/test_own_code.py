@@ -26,7 +26,9 @@ from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.amendments import differences
+from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.first_sequence import SETTING as FIRST_SEQUENCE
+from torchtitan_diloco.titan.own_checks import require_loader_parts
 from torchtitan_diloco.titan.own_loader import FoldedData
 
 sys.path.append(str(PROJECT))
@@ -402,12 +404,58 @@ def test_validate_names_what_is_wrapped_replaced_and_changed(use, capsys):
 
 
 @pytest.mark.parametrize(
-    "flags, is_warned", [((), True), (("--data.loader_ranks=1",), False), (("--data.shared=false",), False)]
+    "flag, is_warned",
+    [
+        ("--data.loader_ranks=0", True),
+        ("--job.edition=1", True),
+        ("--data.loader_ranks=1", False),
+        ("--data.shared=false", False),
+    ],
 )
-def test_validate_warns_of_a_loader_that_does_not_know_its_island(use, flags, is_warned, capsys):
+def test_validate_warns_of_a_loader_that_does_not_know_its_island(use, flag, is_warned, capsys):
     use(text=TWO)
-    code, output = validate(capsys, *flags)
+    code, output = validate(capsys, flag)
     assert code == 0 and ("all islands may train on the same batches" in output) == is_warned
+
+
+def test_a_new_run_is_refused_if_nothing_tells_how_to_split_its_loader(use, capsys):
+    use(text=TWO)
+    code, output = validate(capsys)
+    assert code == 2 and "set it to the data-parallel ranks of the largest island" in output
+    with pytest.raises(UserError, match=r"data\.loader_ranks: is not set"):
+        island_config()
+
+
+UNEQUAL = "islands = [{id = 0, ranks = 1}, {id = 1, nodes = 3, ranks = 4}]\n"
+
+
+@pytest.mark.parametrize(
+    "text, parts",
+    [
+        (UNEQUAL, 12),
+        (UNEQUAL.replace("= 1}", "= 2}") + "parallelism.tensor_parallel_degree = 2\n", 6),
+        ("slurm = {nodes = 2, ranks = 4}\n", 8),
+        (UNEQUAL + "data.loader_ranks = 2\n", 2),
+        (UNEQUAL + "data.shared = false\n", 0),
+    ],
+)
+def test_a_new_run_splits_its_loader_for_the_largest_island(use, text, parts):
+    use(text=TWO + text)
+    assert [load_config("run.toml", {"island.id": i}).config.data.loader_ranks for i in (0, 1)] == [parts] * 2
+
+
+def test_torchtitans_loader_keeps_its_own_split(use):
+    use(with_text_loader, text=TWO + UNEQUAL)
+    assert load_config("run.toml").config.data.loader_ranks == 0
+
+
+@pytest.mark.parametrize("parts", [0, 2])
+def test_a_begun_run_keeps_its_parts_when_an_island_grows(use, parts):
+    use(text=TWO + UNEQUAL)
+    begun = RunDefaults(load_config("run.toml").defaults.values | {"data.loader_ranks": parts}).as_begun()
+    resolved = load_config("run.toml", defaults=begun)
+    assert resolved.config.data.loader_ranks == parts
+    require_loader_parts(resolved, resolved.config)
 
 
 # ---- data ------------------------------------------------------------------------------------------------------------

@@ -110,8 +110,8 @@ class DataConfig:
         int, AT_LEAST_0, Agreed("islands divide the loader's data into the same parts")
     ] = 0
     """Splits the data of your own loader among the islands. The loader is built as if every island had this many
-    data-parallel ranks, and all islands formed one job. Set it to the ranks of the largest island; 0 = the loader is not
-    told the island (docs/guides/own-code.md#split-your-loaders-data)."""
+    data-parallel ranks, and all islands formed one job. A new run needs it unless the file gives the islands' sizes;
+    0 = the loader is not told the island (docs/guides/own-code.md#split-your-loaders-data)."""
     held_out: Annotated[float, BELOW_1, Agreed("no island may train on the held-out data")] = 0.0
     """Share of each source that is never trained on. [validation] and `eval` measure the loss on it."""
     held_out_from: Annotated[Literal["auto", "blocks", "end"], RunWide(OF_THE_RUN)] = "blocks"

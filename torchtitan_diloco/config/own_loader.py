@@ -1,0 +1,29 @@
+"""Choose how the islands divide the data of a loader that job.base brings."""
+
+import math
+
+from torchtitan_diloco.config.schema.catalog import unknown_base
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+
+SETTING = "data.loader_ranks"
+
+
+def needs_parts(config: RunConfig) -> bool:
+    """Return whether the islands would read the same data from the loader of job.base, unless it is told their parts."""
+    base = config.job.base
+    is_shared = config.data.shared and config.semi_sync.num_islands > 1 and not config.data.sources
+    if not (is_shared and is_user_base(base)) or unknown_base(base):
+        return False
+    from torchtitan_diloco.titan.generate_catalog import has_unsplit_loader  # slow: imports torch
+
+    return has_unsplit_loader(config)
+
+
+def written_ranks(config: RunConfig) -> int:
+    """Return the data-parallel ranks of the largest island whose size the file gives, or 0 if it gives none."""
+    ranks = max((size.nodes or 1) * (size.ranks or 0) for size in config.islands or [config.slurm])
+    degrees = config.parallelism
+    copies = degrees.tensor_parallel_degree * degrees.pipeline_parallel_degree
+    copies *= degrees.context_parallel_degree
+    return math.ceil(ranks / copies)
