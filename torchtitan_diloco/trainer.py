@@ -9,7 +9,7 @@ import os
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -57,6 +57,7 @@ from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
 from torchtitan_diloco.titan.identity import architecture
 from torchtitan_diloco.titan.load_step import LoadStepCheck
+from torchtitan_diloco.titan.loader_position import count_batches, skip_merged_batches
 from torchtitan_diloco.titan.lr_schedule import (
     ScheduleScale,
     apply_schedule,
@@ -69,7 +70,7 @@ from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
 from torchtitan_diloco.titan.own_classes import overridden
-from torchtitan_diloco.titan.own_loader import FoldedData, ending_together, peek
+from torchtitan_diloco.titan.own_loader import FoldedData, ending_together, first_digest
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
 from torchtitan_diloco.titan.tensors import model_parameters
@@ -141,7 +142,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             super().__init__(config)
         cpu.adapt_model(self.model_parts)
         outlast_signals(self.dataloader)
-        self._has_own_loader = bool(folded) or not partition_training_data(self)
+        self._rank_data = folded or partition_training_data(self)
         if folded and config.checkpoint.enable:
             self.checkpointer.states[DATALOADER] = folded
         require_lambda_schedule(self.lr_schedulers)
@@ -263,6 +264,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.train_timeout.loaded_step = self.step
         self._exchanged.masters.follow_all()  # the checkpoint may have had the weights alone
         apply_schedule(self.lr_schedulers)
+        if counted := self._setup.batches:
+            data_iterable = count_batches(self, counted, data_iterable, self._rank_data)
         if isinstance(self.checkpointer, IslandCheckpointManager):
             self.step = start_branch(self.checkpointer, self.method, self._setup, self.step)
             self.step = restore_method(
@@ -277,7 +280,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self._load_step = LoadStepCheck(
             self.trace, self.method, asked, is_loaded, self.config.semi_sync.sync_every
         )
-        batches = self._identified_batches(partial(super().batch_generator, data_iterable))
+        self._identify_batches()
         was_complete = self._is_complete()
         try:
             if self.group.any(self.drain.is_set()):
@@ -306,7 +309,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             if not (was_complete or self.drained) and self._is_complete():
                 self.validator.validate(self.model_parts, self.step)
         self.drain.doing = "inner step"
-        batches = self.slow_ranks.timed(batches or super().batch_generator(data_iterable))
+        batches = self.slow_ranks.timed(super().batch_generator(data_iterable))
         may_end = self.config.base_notes or not getattr(self.config.dataloader, "infinite", True)
         if may_end and not isinstance(self.dataloader, CorpusDataLoader):
             return ending_together(batches, batches_per_step(self), self.group.any)
@@ -315,6 +318,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
     def should_continue_training(self) -> bool:
         """Stop and save if any rank is asked to drain. TorchTitan calls this before each step."""
         has_ended = self.drained or self._is_complete()
+        if not has_ended and self._setup.batches:
+            skip_merged_batches(self._setup.batches, self._setup, self._heartbeat)
         if not has_ended and self.group.any(self.drain.is_set()):
             self._stop_early()
         if not self.drained and super().should_continue_training():
@@ -389,27 +394,27 @@ class DiLoCoTrainer(GraphSafeTrainer):
 
     # ---- helpers ---------------------------------------------------------------------------------------------------
 
-    def _identified_batches(self, open_batches: Callable[[], Iterator[Batch]]) -> Iterator[Batch] | None:
+    def _identify_batches(self) -> None:
         """Let the join refuse an island that begins with another's batches from the user's loader. Call on all ranks.
 
-        Only an island's first job has to draw a batch for that, and it returns all batches.
+        Only an island's first job has to look at a batch for that.
         """
         config = self.config
-        if not (config.base_notes and self._has_own_loader and config.shared_data):
-            return None
+        batches = self._setup.batches
+        is_partitioned = self._rank_data is not None and not config.loader_ranks
+        if batches is None or is_partitioned or not (config.base_notes and config.shared_data):
+            return
         if config.semi_sync.num_islands == 1 or config.semi_sync.traits.standalone:
-            return None
-        batches = None
+            return
         settings = self.record.settings
         if self.step == 0 or getattr(self.checkpointer, "began_with", None):
-            batches, digest = peek(open_batches, config.training.seq_len)
+            digest = first_digest(batches.peek(), config.training.seq_len)
             if digest := self.group.broadcast(digest):
                 settings[first_sequence.RECORDED] = first_sequence.FirstSequence(
                     island=config.island.id, digest=digest, loader_ranks=config.loader_ranks
                 )
         if recorded := settings.get(first_sequence.RECORDED):
             config.agreement[first_sequence.SETTING] = recorded
-        return batches
 
     def _attempt(self, data_iterator: Iterator[Batch], step: int) -> None:
         """Run TorchTitan's training step. The method calls this again if it discards the step."""

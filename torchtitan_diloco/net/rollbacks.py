@@ -16,7 +16,7 @@ from torchtitan_diloco.outer.schema import Natural
 
 ROUTE = "/rollback"
 CANNOT_SKIP = (
-    "--skip-data: the run has recorded no data positions, as it does only with [[data.sources]]; to skip the data "
+    "--skip-data: the run has recorded no data positions, as before release 1.0 without [[data.sources]]; to skip the data "
     "anyway, roll back without this option while the islands train, because their loaders then keep their positions"
 )
 

@@ -25,6 +25,7 @@ from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.registry import METHOD, Registry
 from torchtitan_diloco.outer.rollback import Rollback
+from torchtitan_diloco.semi_sync.counted_batches import CountedBatches
 from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
 
 
@@ -58,6 +59,7 @@ class Setup:
         sync_every: The island's override of the run's sync interval.
         settings: Values that must match on all islands.
         feed: The data loader, if it tracks its samples.
+        batches: The count of its batches, if it does not.
         ledger: The record of consumed samples, on the gateway.
         make_lockstep: Connects this rank to the other islands, for methods that act within inner steps.
         replica: The training state that such methods act on.
@@ -124,6 +126,7 @@ class Setup:
     tokens_ahead: Callable[[], int] = int
     defaults: RunDefaults = field(default_factory=RunDefaults)
     early_download: EarlyDownload | None = None
+    batches: CountedBatches | None = None
 
     @property
     def judges_loss(self) -> bool:

@@ -15,6 +15,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.outer.data_assignment import furthest, lasting_share, share_of
+from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.outer.state import OuterState
 
@@ -151,6 +152,9 @@ class DataAssignment:
         if move in (DataMove.SKIP_COMMITTED, DataMove.RESUME_PAST_COMMITTED):
             self.catch_up(outer)
         return True
+
+    def note_receipts(self, receipts: Receipts | None) -> None:
+        """Take what a hub knows of the island's earlier deltas, before ``move``."""
 
     def require_samples(self) -> None:
         """Raise UserError if the island has nothing to read, and no slot will change that."""

@@ -158,6 +158,7 @@ class Entry:
         loop.next_slot = plan.next_slot
 
         # The data comes last, because the samples of a kept sync may still be merged.
+        loop.data.note_receipts(joined.receipts)
         owns_samples = loop.data.move(
             plan.data, loop.outer, joined.present, has_open_slots=loop.has_open_slots()
         )

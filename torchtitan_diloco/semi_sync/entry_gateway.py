@@ -49,7 +49,8 @@ class EntryGateway:
         self.session.state.origin = Origin(AWAITED if awaits_weights else RANDOM)
         if loop.begun is not None:
             feed = loop.setup.feed
-            positions = feed.positions() if feed else {}
+            batches = loop.setup.batches
+            positions = feed.positions() if feed else batches.inherited if batches else {}
             tokens = loop.initial_tokens(loop.begun)
             slot = loop.clock.reached(step)
             self.session.state.begin(loop.begun, slot, positions, tokens, loop.inherited_amendments)

@@ -19,6 +19,7 @@ from torchtitan_diloco.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.budget import BudgetTracker, MergedTokens, tokens_before
 from torchtitan_diloco.semi_sync.compression import Compressor
+from torchtitan_diloco.semi_sync.counted_data import CountedData
 from torchtitan_diloco.semi_sync.counters import FailureLimit, WorkCounters
 from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
@@ -74,15 +75,19 @@ class LoopState(SemiSync):
         # Shards can be reassigned only if every island stops reading until the slot ends.
         blocks = len(self.fragments) == 1 and config.overlap == 0 and not config.traits.hub_clock
         founders = None if blocks else config.num_islands
-        self.data = (
-            LeasedData(setup, len(self.fragments))
-            if setup.settings.get(SETTING) == ELASTIC
-            else DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, founders)
-        )
+        self.data = self._make_data(founders)
         self.session = (
             Session(setup, self.fragments, self._wire, self.token_account) if self.group.is_gateway else None
         )
         self.session_calls = GatewayCalls(setup, self.session, self.session)
+
+    def _make_data(self, founders: int | None) -> DataAssignment:
+        setup = self.setup
+        if setup.settings.get(SETTING) == ELASTIC:
+            return LeasedData(setup, len(self.fragments))
+        if setup.batches is not None:
+            return CountedData(setup, setup.batches, founders)
+        return DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, founders)
 
     @property
     def outer(self) -> OuterState | None:

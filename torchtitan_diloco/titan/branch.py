@@ -22,6 +22,7 @@ from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.stored_model import load_global_model
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.loader_position import inherit_positions
 from torchtitan_diloco.titan.warm_start import WarmStart
 
 logger = logging.getLogger(__name__)
@@ -129,10 +130,7 @@ def _seek(point: BranchPoint, setup: Setup, keep: bool) -> list[str]:
     """Move the loader to the run's positions, and return the warnings."""
     feed, found = setup.feed, None
     if not isinstance(feed, CorpusDataLoader):
-        lost = keep and point.anchors_only
-        return [
-            "a milestone has no position for this data loader, so the data is read from the beginning"
-        ] * lost
+        return inherit_positions(point, setup.batches, setup) if keep and setup.batches else []
     if setup.group.is_gateway:
         found = branch_positions(point, _order_of(feed), keep)
     positions, warnings = setup.group.broadcast(found)

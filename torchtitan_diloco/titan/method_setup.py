@@ -28,6 +28,7 @@ from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
+from torchtitan_diloco.semi_sync.counted_batches import CountedBatches
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.semi_sync.methods.sync.connect import open_lockstep
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
@@ -70,6 +71,7 @@ def build_setup(
         rewarm_steps = DEFAULT_STEPS if built_in and (transport.uses_hub or from_milestone) else 0
     trainer.checkpointer.has_hub = built_in and transport.uses_hub
     masters = checked_masters(trainer, group)
+    trainer.checkpointer.island = config.island.id
     return Setup(
         config=config.semi_sync,
         steps=config.training.steps,
@@ -85,6 +87,7 @@ def build_setup(
         sync_every=config.island.own_sync_every,
         settings=config.agreement,
         feed=feed,
+        batches=None if feed else CountedBatches(config.island.id, is_strict=bool(config.base_notes)),
         ledger=Ledger(folder, config.island.id) if keeps_ledger else None,
         dump_sends=folder / "sends" if config.dump_sends else None,
         make_lockstep=partial(open_lockstep, *network),

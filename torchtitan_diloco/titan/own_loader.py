@@ -1,10 +1,9 @@
 """Let islands read different data from the user's own loader, and recognize islands that do not."""
 
-import logging
 import pickle
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import islice
 from typing import Any
 
 import xxhash
@@ -16,13 +15,6 @@ from torchtitan_diloco.island.lifecycle.drain import outlast_signals
 from torchtitan_diloco.titan.api import DataloaderExhaustedError
 from torchtitan_diloco.titan.partition import Reader
 from torchtitan_diloco.titan.upstream_loader import RankData
-
-logger = logging.getLogger(__name__)
-
-_RESTARTS = (
-    "the checkpoint's data was split differently (data.loader_ranks, island.id or semi_sync.num_islands); this island "
-    "reads its part from the beginning"
-)
 
 
 class FoldedData(RankData):
@@ -53,7 +45,13 @@ class FoldedData(RankData):
         return derive(config, type(kind.__name__, (kind,), {"__slots__": (), "build": build}))
 
     def _open(self, build: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        self._reader = reader = Reader(rank=arguments["dp_rank"], ranks=arguments["dp_world_size"])
+        reader = Reader(
+            rank=arguments["dp_rank"],
+            ranks=arguments["dp_world_size"],
+            island=self._island,
+            islands=self._islands,
+        )
+        self._reader = reader
         self._parts = []
         for number in range(reader.rank % self._count, self._count, reader.ranks):
             place = {
@@ -69,9 +67,10 @@ class FoldedData(RankData):
         """Return whether the checkpoint that has these flat keys has a position for each part."""
         stored = {key for key in keys if key.startswith(f"{DATALOADER}.")}
         wanted = {f"{DATALOADER}.{name}" for name in ("world_size", *map(_key, range(self._count)))}
-        if stored != wanted and self._reader.rank == 0:
-            logger.warning(_RESTARTS)
         return stored == wanted
+
+    def _workers(self) -> int:
+        return int(getattr(self._parts[0][0], "num_workers", 0))
 
 
 class _PartState:
@@ -82,6 +81,7 @@ class _PartState:
         self._key = _key(number)
         self._count = count
         self._place = place
+        self.is_restored = False
 
     def state_dict(self) -> dict[str, Any]:
         state = {"place": self._place, "loader": self._loader.state_dict()}
@@ -91,8 +91,7 @@ class _PartState:
         state = pickle.loads(state_dict[self._key])  # noqa: S301  (DCP unpickles the same file)
         if isinstance(state, dict) and state.get("place") == self._place:
             self._loader.load_state_dict(state["loader"])
-        else:
-            logger.warning(_RESTARTS)
+            self.is_restored = True
 
 
 def _key(number: int) -> str:
@@ -112,15 +111,9 @@ def ending_together(
         yield from drawn
 
 
-def peek(open_batches: Callable[[], Iterator[Any]], seq_len: int) -> tuple[Iterator[Any], str]:
-    """Return all batches, and a hash of the first sequence. It is "" if there is none, or its format is unknown."""
-    batches = open_batches()
-    try:
-        first = next(batches)
-    except DataloaderExhaustedError:
-        return open_batches(), ""
-    digest = ""
+def first_digest(batch: Any, seq_len: int) -> str:
+    """Return a hash of a batch's first sequence. It is "" if there is no batch, or its format is unknown."""
     with suppress(AttributeError, LookupError, TypeError):
-        inputs = first.as_input_dict() if hasattr(first, "as_input_dict") else first[0]
-        digest = xxhash.xxh3_64_hexdigest(repr(inputs["input"].flatten()[:seq_len].tolist()).encode())
-    return chain([first], batches), digest
+        inputs = batch.as_input_dict() if hasattr(batch, "as_input_dict") else batch[0]
+        return xxhash.xxh3_64_hexdigest(repr(inputs["input"].flatten()[:seq_len].tolist()).encode())
+    return ""

@@ -7,7 +7,6 @@ from collections import ChainMap
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from itertools import cycle, islice
 from typing import Any
 
 from datasets import Dataset
@@ -15,6 +14,7 @@ from torchtitan.components.checkpointer import DATALOADER
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.drain import outlast_signals
+from torchtitan_diloco.semi_sync.counted_batches import CountedBatches, Parts
 from torchtitan_diloco.titan.api import DATA_PARALLEL, Trainer
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.own_classes import class_of, overridden
@@ -40,11 +40,11 @@ def is_splittable(config: Any) -> bool:
     )
 
 
-def partition_training_data(trainer: Trainer) -> bool:
+def partition_training_data(trainer: Trainer) -> "RankData | None":
     """Give the trainer's loader documents that no other reader of the run gets. Call it before loading a checkpoint.
 
-    Returns False for a loader of the user's that cannot be split here. Raises UserError if no data is left for this
-    island or one of its ranks.
+    Returns None for a loader that cannot be split here. Raises UserError if no data is left for this island or one of its
+    ranks.
     """
     config, loader = trainer.config, trainer.dataloader
     island, islands = (config.island.id, config.semi_sync.num_islands) if config.shared_data else (0, 1)
@@ -54,7 +54,7 @@ def partition_training_data(trainer: Trainer) -> bool:
             logger.warning(
                 "%s is a custom loader and must split its data by island itself", type(loader).__name__
             )
-        return is_ours
+        return None
     if island >= islands and not config.semi_sync.traits.standalone:
         raise UserError(
             f"island.id: training.dataset is split among islands 0 to {islands - 1}, so island {island} would repeat "
@@ -67,7 +67,7 @@ def partition_training_data(trainer: Trainer) -> bool:
     state = RankData(trainer, reader)
     if config.checkpoint.enable:
         trainer.checkpointer.states[DATALOADER] = state
-    return True
+    return state
 
 
 def _open_part(trainer: Trainer, reader: Reader, loader: Any = None) -> tuple[Any, "PartitionState"]:
@@ -129,14 +129,31 @@ class RankData:
         return True
 
     def __iter__(self) -> Iterator[Any]:
+        batches = CountedBatches(self._reader.island, is_strict=False)
+        batches.open(self.parts())
+        return iter(batches)
+
+    def parts(self) -> Parts:
         reader = self._reader
-        sharing = range(reader.rank % self._count, reader.ranks, self._count)
-        for part in cycle([iter(loader) for loader, _ in self._parts]):
-            # Ranks that share a part stay at the same position, so the checkpoint can take that of any of them.
-            batches = list(islice(part, len(sharing)))
-            if len(batches) < len(sharing):
-                return
-            yield batches[sharing.index(reader.rank)]
+        numbers = range(reader.rank % self._count, self._count, reader.ranks)
+        loaders = [loader for loader, _ in self._parts]
+        return Parts(
+            loaders=dict(zip(numbers, loaders, strict=True)),
+            count=self._count,
+            rank=reader.rank,
+            ranks=reader.ranks,
+            islands=reader.islands,
+            workers=self._workers(),
+        )
+
+    def _workers(self) -> int:
+        """Return the configured number, which all ranks share. A rank with little data may use fewer."""
+        return int(getattr(self._trainer.config.dataloader, "num_workers", 0))
+
+    @property
+    def has_state(self) -> bool:
+        """Whether every part of this rank has taken the position in a checkpoint."""
+        return all(state.is_restored for _, state in self._parts)
 
     def state_dict(self) -> dict[str, Any]:
         return dict(ChainMap(*(state.state_dict() for _, state in self._parts)))
@@ -159,6 +176,7 @@ class PartitionState:
 
     def __init__(self, loader: Any, reader: Reader, sizes: list[int] | None = None) -> None:
         self._loader, self._key = loader, f"dp_rank_{reader.rank}"
+        self.is_restored = False
         parts = [source._data for source in sources_of(loader)]
         self._label = {
             "island.id": reader.island,
@@ -197,3 +215,4 @@ class PartitionState:
             )
             return
         self._loader.load_state_dict(state_dict | {self._key: pickle.dumps(position)})
+        self.is_restored = True

@@ -41,6 +41,7 @@ from torchtitan_diloco.titan.api import CheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.hf_weights import MatchedAdapter
 from torchtitan_diloco.titan.load_02 import load_02
+from torchtitan_diloco.titan.loader_position import has_other_islands_loader
 from torchtitan_diloco.titan.model_check import check_branch
 from torchtitan_diloco.titan.shape import shape_of
 from torchtitan_diloco.titan.version import V04
@@ -88,6 +89,9 @@ class WarmStart(CheckpointManager):
     """The states that it could not restore, and the changes to its model."""
     changes_optimizer = False
     """Whether it holds the state of another optimizer, which was left out."""
+    has_loader_state = False
+    """Whether the data loader has been given a saved state, from that checkpoint or from the island's own."""
+    island = 0
 
     @property
     def inherits_amendments(self) -> bool:
@@ -135,6 +139,7 @@ class WarmStart(CheckpointManager):
         """Load a checkpoint. Raises UserError on all ranks if the initial checkpoint lacks a requested state."""
         if self.began_with is None:
             super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
+            self.has_loader_state = DATALOADER in state_dict
             return
         if self.initial_load_in_hf:
             self._require_names(state_dict)
@@ -169,12 +174,19 @@ class WarmStart(CheckpointManager):
             ) from error
         finally:
             self.sd_adapter = adapter
-        if loader is None or (self.branch_point is not None and isinstance(loader, CorpusDataLoader)):
+        point = self.branch_point
+        # ``branch`` then moves the loader to the run's position.
+        has_run_position = point is not None and (
+            isinstance(loader, CorpusDataLoader) or has_other_islands_loader(point, self.island)
+        )
+        if loader is None or has_run_position:
             return
         if is_02:
             self.warnings += (DATA_RESTARTS,)
         elif why := go_on_reading(loader, checkpoint_id, held, self._ranks.group):
             self.warnings += (f"the data is read from its beginning, since {why}",)
+        else:
+            self.has_loader_state = True
 
     def _fit_shards(self, state_dict: Mapping[str, torch.Tensor]) -> None:
         """Make a save in Hugging Face's format write exactly the model's tensors. Collective.

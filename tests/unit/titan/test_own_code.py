@@ -502,11 +502,13 @@ def test_an_added_island_is_refused_until_the_data_is_split_for_it():
 
 
 @pytest.mark.parametrize("before, after", [(0, 2), (2, 3)])
-def test_another_split_reads_from_the_beginning_with_a_warning(use, before, after, caplog):
+def test_another_split_reads_from_the_beginning_only_if_asked(use, before, after):
     use()
     train_island(f"--data.loader_ranks={before}", "--training.steps=2")
-    assert train_island(f"--data.loader_ranks={after}")["steps"] == 4
-    assert "reads its part from the beginning" in caplog.text
+    with pytest.raises(UserError, match=r"split otherwise.*exclude_from_loading"):
+        train_island(f"--data.loader_ranks={after}")
+    asked = '--checkpoint.exclude_from_loading=["dataloader"]'
+    assert train_island(f"--data.loader_ranks={after}", asked)["steps"] == 4
 
 
 def test_a_position_that_does_not_fit_gets_the_remedy_for_the_data(use):
