@@ -24,8 +24,13 @@ from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import make_method
 from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.counted_batches import CountedBatches, Parts
+from torchtitan_diloco.semi_sync.end_of_data import leave_without_data
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 from torchtitan_diloco.sweep.grid import flatten
+
+OUT_OF_DATA, HANDS_OVER = "no data", "no data, and still the newest model"
+"""Why a job ends whose loader has ended. Only the first also ends its chain."""
 
 
 def setup_of(
@@ -73,9 +78,9 @@ class Site:
 
     Attributes:
         learner: The latest checkpoint's ``replica`` and ``train(step) -> tokens``. It may also be a data feed, and
-            provide the guard's ``Losses``.
+            provide the guard's ``Losses``. If it has a ``loader`` instead, ``train`` also takes a batch of that.
         settings: Further ones that the islands must agree on.
-        method: That of the current or latest job.
+        method, model: Those of the current or latest job.
         trained: Tokens of all steps made.
         batch_share: The part of the learner's batch that the job's remaining nodes train.
         tokens: The token budget. ``method.schedule_step`` then gives the position in the learning-rate schedule.
@@ -95,11 +100,13 @@ class Site:
     save_s: float = 0.0
     settings: dict[str, Any] = field(default_factory=dict)
     method: Any = None
+    model: Any = None
     step: int = 0
     trained: int = 0
     batch_share: float = 1.0
     jobs: int = 0
     done: bool = False
+    has_no_data: bool = False
     tokens: int | None = None
     begun: int | None = None
     weights_at: tuple[int, ...] = ()
@@ -121,9 +128,14 @@ class Site:
         """Train in the calling task until the run or the walltime ends. Return "done", "killed" or why it stopped."""
         clock, learner, number = self.network.clock, copy.deepcopy(self.learner), self.island.id
         self.jobs, self._killed = self.jobs + 1, False
+        self.has_no_data = False
         data = {}
         if hasattr(learner, "holds"):
             data = {"feed": learner, "ledger": Ledger(self.folder / f"island-{number}", number, clock.time)}
+        if hasattr(learner, "loader"):
+            data["batches"] = batches = CountedBatches(number, is_strict=True)
+            parts = Parts(loaders={0: learner.loader}, rows=learner.batch_size)
+            batches.open(parts, self.checkpoint_step, has_state=self._saved is not None)
         if hasattr(learner, "compare"):
             data |= {"losses": learner, "rollback_rewarm_steps": DEFAULT_STEPS}
         if self.tokens:
@@ -135,8 +147,10 @@ class Site:
         setup.request_checkpoint = partial(setattr, self, "_save_requested", True)
         setup.settings |= self.settings
         setup.weights_at = self.weights_at
+        setup.has_hub = isinstance(self, LinkedSite)
         setup.trace.event("start", method=self.config.method)
         self.method = method = make_method(setup)
+        self.model = getattr(learner, "model", None)
         clock.at(clock.now + seconds, partial(setup.drain.request, "walltime"))
         try:
             return self._train(learner)
@@ -162,10 +176,17 @@ class Site:
         try:
             self.step = trace.step = method.join(self.step)
             save = partial(self._save, learner, self.save_s)
+            batches = method.setup.batches and iter(method.setup.batches)
             while self.step < method.last_step() and not drain.is_set():
                 before = self.step
+                drawn = [next(batches, None)] if batches else []
+                if drawn == [None]:
+                    self.has_no_data = True
+                    return (
+                        OUT_OF_DATA if leave_without_data(method, method.setup, before, save) else HANDS_OVER
+                    )
                 self.step = trace.step = method.inner_step(before + 1, lambda step: self._sleep(self.step_s))
-                tokens = int(learner.train(self.step) * self.batch_share)
+                tokens = int(learner.train(self.step, *drawn) * self.batch_share)
                 self.trained += tokens
                 self.step = trace.step = method.after_inner_step(self.step, tokens)
                 if self.step // self.save_every > before // self.save_every or self._save_requested:

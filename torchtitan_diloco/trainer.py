@@ -38,6 +38,7 @@ from torchtitan_diloco.outer import first_sequence
 from torchtitan_diloco.outer.compared import FROZEN
 from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.rollback import Rollback
+from torchtitan_diloco.semi_sync.end_of_data import leave_without_data
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
@@ -339,6 +340,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
         except DataloaderExhaustedError:
             self._stop_without_data()
+            if "train" not in overridden(type(self)):  # TorchTitan would log that training has completed
+                raise _TrainingComplete from None
             raise
         self._load_step.trained(self.step)
         self.trial.after_step(began, model_parameters(self.model_parts))
@@ -537,13 +540,17 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.trace.state("done", reason)
 
     def _stop_without_data(self) -> None:
-        """Save the last step, and end the Slurm chain, whose next job could only repeat the data. Call on all ranks."""
+        """Save the last step, and leave the run to the other islands. Call on all ranks."""
         self._continue_after(self.step - 1)  # TorchTitan cancels the step, and would save nothing
-        reason = "there is no more data"
-        self.drain.request(reason)
-        self._stop_early()
-        self.trace.state(
-            "fatal", f"{reason} after step {self.step}; let the loader repeat, or give it more data"
+        self.drained = True
+        self._report_skipped_steps()
+
+        def save() -> None:
+            if self.step > 0 and (why := self.checkpointer.save_for_drain(self.step)):  # type: ignore[attr-defined]
+                logger.warning("step %d is not saved: %s", self.step, why)
+
+        leave_without_data(
+            self.method, self._setup, self.step, save, self.walltime.end if self.walltime else None
         )
 
     def _stop_early(self, saved: bool = False) -> None:

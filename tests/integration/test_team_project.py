@@ -41,6 +41,35 @@ def recorded(self, number):
 data.SumLoader.sequence = recorded
 everything = config_registry.everything
 """
+TRAINING = """
+import os
+
+import torch
+from sums import config_registry, data, training
+
+batches = data.SumLoader.__iter__
+prepare = training.ClippingTrainer.post_dataloading_process
+
+
+def numbered(self):
+    for inputs, labels in batches(self):
+        numbers = [self.first + row * self.stride for row in range(self.read - self.rows, self.read)]
+        yield inputs | {"numbers": torch.tensor(numbers)}, labels
+
+
+def recorded(self, inputs, labels):
+    if "numbers" in inputs:
+        with open(f"trained-{os.environ['TRAINED']}", "a") as file:
+            print(*inputs.pop("numbers").tolist(), file=file)
+    return prepare(self, inputs, labels)
+
+
+data.SumLoader.__iter__ = numbered
+training.ClippingTrainer.post_dataloading_process = recorded
+everything = config_registry.everything
+"""
+INTERVAL = 10 * 2 * 2
+"""The documents that an island of two ranks reads between two syncs."""
 ENDING = """
 import os
 from itertools import islice
@@ -79,15 +108,26 @@ def project(tmp_path, monkeypatch):
 def start(request, project, monkeypatch):
     """Start the run's server, and return a function that starts one island."""
     with ExitStack() as stack:
-        if request.param == "hub":
-            hub = HubProcess(project, heartbeat_timeout_s=60.0)
-            stack.callback(hub.kill)
-            hub.start()
-            link = ["--transport.kind=hub", f"--transport.urls={hub.url}", "--semi_sync.method=decoupled"]
-            link.append("--lighthouse.patience_s=20")  # after which island 0 starts alone
-        else:
-            lighthouse = stack.enter_context(LighthouseProcess(project, **PATIENT))
-            link = [f"--lighthouse.address={lighthouse.address}", "--island.advertise=127.0.0.1"]
+        link = []
+
+        def serve(folder):
+            if request.param == "hub":
+                hub = HubProcess(folder, heartbeat_timeout_s=60.0)
+                stack.callback(hub.kill)
+                hub.start()
+                link[:] = [
+                    "--transport.kind=hub",
+                    f"--transport.urls={hub.url}",
+                    "--semi_sync.method=decoupled",
+                ]
+                link.append("--lighthouse.patience_s=20")  # after which island 0 starts alone
+            else:
+                lighthouse = stack.enter_context(LighthouseProcess(folder, **PATIENT))
+                link[:] = [f"--lighthouse.address={lighthouse.address}", "--island.advertise=127.0.0.1"]
+
+        def serve_another_run():
+            (project / "again").mkdir()
+            serve(project / "again")
 
         def start(island, *flags, ranks=1):
             monkeypatch.setenv("SITE", str(island))
@@ -96,6 +136,8 @@ def start(request, project, monkeypatch):
             stack.callback(started.stop)
             return started
 
+        serve(project)
+        start.again = serve_another_run
         yield start
 
 
@@ -148,6 +190,68 @@ def test_two_islands_stop_join_late_and_resume_on_different_data(start, project)
     validations = run.events(0, "validation")
     assert validations[-1]["loss"] < validations[0]["loss"] - 0.3
     assert team_project.held_out_loss(weights) == pytest.approx(validations[-1]["loss"], abs=1e-5)
+
+
+def trained(name):
+    """Return the documents on which all ranks of the jobs with this value of TRAINED have computed a loss."""
+    return [int(number) for number in Path(f"trained-{name}").read_text().split()]
+
+
+def test_unequal_islands_repeat_no_batch_after_a_purge_or_in_a_branch(start, project, monkeypatch):
+    (project / "numbering.py").write_text(TRAINING)
+    slow = ("--job.base=numbering:everything", "--training.steps=1000", "--debug.pace_step_seconds=0.4")
+
+    def job(island, name, *flags):
+        monkeypatch.setenv("TRAINED", name)
+        return start(island, *slow, *flags, ranks=1 + island)
+
+    def merge(run, island, count):
+        goal = len(merges(run, island)) + count
+        run.until(lambda: len(merges(run, island)) >= goal, HANG_S)
+
+    first = job(0, "0")
+    second = job(1, "1")
+    merge(second, 1, 3)
+    stop(second)
+    shutil.rmtree(first.path / "island-1")
+    second = job(1, "purged")
+    merge(second, 1, 2)
+    merge(first, 0, 1)
+    stop(second)
+    stop(first)
+    assert "the loader skips" in second.output
+    merged = set(trained("1")[: -2 * INTERVAL])  # the last steps of a job may not have been merged
+    assert len(merged) >= INTERVAL and not merged & set(trained("purged"))
+    assert not set(trained("0")) & {*trained("1"), *trained("purged")}
+
+    origin = shutil.move(first.path, project / "origin")
+    checkpoint = max(origin.glob("island-0/checkpoint/step-*"), key=lambda path: int(path.name[5:]))
+    start.again()
+    weights = (f"--checkpoint.initial_load_path={checkpoint}", "--checkpoint.initial_load_model_only=false")
+    first = job(0, "branch-0", *weights)
+    merge(first, 0, 1)
+    second = job(1, "branch-1")
+    merge(second, 1, 1)
+    stop(first, second)
+    assert min(trained("branch-0")) > max(trained("0"))
+    assert min(trained("branch-1")) > max(merged | set(trained("purged")[: INTERVAL // 2]))
+
+
+def test_the_other_site_finishes_the_run_that_a_site_without_data_has_trained_alone(start, project):
+    (project / "ending.py").write_text(ENDING.replace("3 + int", '25 + 999 * int(os.environ["SITE"]) + int'))
+    flags = ("--job.base=ending:small", "--training.steps=40")
+    first = start(0, *flags)
+    first.until(lambda: any(event["kind"] == "no_data" for event in first.events(0, "alert")), HANG_S)
+    status = [sys.executable, "-m", "torchtitan_diloco", "status", str(first.path), "--check"]
+    checked = subprocess.run(
+        status, env=offline(project), capture_output=True, text=True, timeout=HANG_S, check=False
+    )
+    assert checked.returncode == 1 and "[no_data]" in checked.stdout
+    second = start(1, *flags)
+    assert first.end(HANG_S) == 0 and second.end(HANG_S) == 0, first.output[-2000:] + second.output[-2000:]
+    assert [first.state(island)["state"] for island in (0, 1)] == ["fatal", "done"]
+    assert "Training completed" not in first.output
+    assert min(event["step"] for event in first.events(1, "inner")) > 20
 
 
 def test_an_island_that_draws_the_batches_of_a_resumed_one_is_stopped(start):

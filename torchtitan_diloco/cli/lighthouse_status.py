@@ -13,11 +13,14 @@ from torchtitan_diloco.config.timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.net.mark_keeper import FILE, MarkKeeper
+from torchtitan_diloco.net.mark_queries import islands_without_data, standing_end
 from torchtitan_diloco.net.mark_status import marks_status
 from torchtitan_diloco.net.run_marks import marks_of_run, replica_ids
+from torchtitan_diloco.observe.events import NO_DATA
 from torchtitan_diloco.observe.summary.stored import LIGHTHOUSE_ALERT
 
 TIMEOUT_S = 5.0
+OUT_OF_DATA = "its data has ended, so it trains no more; let its loader repeat, or give it more data"
 
 
 def remote_gloo_run(run: str) -> RunConfig | None:
@@ -57,7 +60,8 @@ def read_status(config: RunConfig) -> dict[str, Any]:
         ) from None
     marks = marks_of_run(replicas, config.job.name)
     sites = dict.fromkeys(config.island_ids, "") | {table.id: table.site for table in config.islands}
-    alerts = []
+    ended = [] if standing_end(marks) else sorted(islands_without_data(marks))
+    alerts = [{"kind": NO_DATA, "message": f"island {island}: {OUT_OF_DATA}"} for island in ended]
     with suppress(OSError):
         failure = (folder / LIGHTHOUSE_ALERT).read_text(errors="replace")
         alerts.append(

@@ -24,6 +24,11 @@ def emptied_in(marks: Sequence[Mark]) -> set[int]:
     return {island for island, mark in latest_marks(marks).items() if mark.is_empty}
 
 
+def islands_without_data(marks: Sequence[Mark]) -> set[int]:
+    """Return the islands whose loaders have ended, and that have not started again since."""
+    return {island for island, mark in latest_marks(marks).items() if mark.has_no_data}
+
+
 def holders_in(marks: Sequence[Mark]) -> set[int]:
     """Return the islands that have had the model, and have not come back without it."""
     holders: set[int] = set()

@@ -91,6 +91,8 @@ def _state(mark: Mark | None) -> str:
         return "no mark yet"
     if mark.is_empty:
         return "without a model"
+    if mark.has_no_data:
+        return "out of data"
     if mark.has_left or mark.ended:
         return "stopped"
     return "training" if mark.since else "waiting"

@@ -45,6 +45,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         budgets: The token budgets that its history has adopted, whether a file or `amend` has set them.
         is_ending: Whether its history has spent the token budget, so that no other can pass it any more.
         tag: The ``RunKey.tag`` of its token; "" up to release 0.9.0.
+        has_no_data: Whether its loader has ended, so that it trains no more.
     """
 
     island: int
@@ -65,6 +66,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     budgets: Budgets = ()
     is_ending: bool = False
     tag: str = ""
+    has_no_data: bool = False
 
     @property
     def is_empty(self) -> bool:

@@ -27,6 +27,8 @@ JOBS_LEFT = "DILOCO_JOBS_LEFT"
 """Environment variable with the number of jobs that follow this one in its Slurm chain; unset if that is unknown."""
 MILESTONE_COMMAND = "milestone_command"
 """The alert about ``milestones.command``."""
+NO_DATA = "no_data"
+"""The kind of alert, and the phase of a `fatal` state, of an island whose loader has ended."""
 NOT_JOINED = "not_joined"
 """The alert of a job that could not join the run. Unlike the others it outlasts a restart, until the island joins."""
 

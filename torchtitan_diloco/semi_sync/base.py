@@ -84,6 +84,7 @@ class Setup:
         weights_at: The islands that load pretrained weights, as far as this island's settings show.
         tokens_ahead: Returns the tokens that the island can train in the rest of its job; 0 if that is unknown.
         defaults: Those with which the island has read its file. A join raises OtherDefaults if they yield to the run's.
+        has_hub: Whether a hub keeps the run's model.
         early_download: Fetches a hub's state while the checkpoint loads, on the gateway.
     """
 
@@ -127,6 +128,7 @@ class Setup:
     defaults: RunDefaults = field(default_factory=RunDefaults)
     early_download: EarlyDownload | None = None
     batches: CountedBatches | None = None
+    has_hub: bool = False
 
     @property
     def judges_loss(self) -> bool:

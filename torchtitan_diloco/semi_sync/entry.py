@@ -232,7 +232,7 @@ class Entry:
             return False
         # With leases, more islands can have joined than have founded the run.
         may_have_peers = loop.setup.config.num_islands != 1 or loop.data.is_leased
-        if may_have_peers:
+        if may_have_peers or loop.setup.has_hub:  # only the hub knows of a rollback that was made there
             try:
                 self._calls.start_and_wait(lambda gateway: gateway.start_serving(step))
             except RunRepeated:

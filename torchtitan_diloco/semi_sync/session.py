@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields, replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -54,6 +54,7 @@ POLL_S = 0.5
 LONG_WAIT_S = 300.0
 """A join that is stopped after this long, as at the walltime, counts as failed."""
 
+T = TypeVar("T")
 Loaded = tuple[Joined, StateChange]
 
 
@@ -241,7 +242,7 @@ class Session:
         if self.transport is not None:
             self.transport.leave("rollback" if self._is_rolled_back() else "drain")
 
-    def start(self, call: Callable[..., Joined], *arguments: Any) -> Callable[[], Joined | None]:
+    def start(self, call: Callable[..., T], *arguments: Any) -> Callable[[], T | None]:
         """Make a blocking call in the background, and return a function that polls it."""
         future = in_background(call, *arguments)
         return lambda: future.result() if futures.wait([future], timeout=POLL_S).done else None

@@ -17,7 +17,7 @@ from torchtitan_diloco.checkpoint.command_progress import Progress as CommandPro
 from torchtitan_diloco.checkpoint.command_progress import progress_in
 from torchtitan_diloco.checkpoint.milestone_command import Publisher
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, NO_DATA, RESTARTED, Trace
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import STARTS, WAITED, Progress, read_progress, record
@@ -250,7 +250,7 @@ class Supervisor:
     def _may_pass(self, island: IslandState) -> bool:
         """Return whether the next job may avoid this error, because a file, a host or a lost node is back."""
         has_shrunk = len(self._state.healthy) < self._state.node_counts[0]
-        return island.phase == "access" or (has_shrunk and island.phase != "guard")
+        return island.phase == "access" or (has_shrunk and island.phase not in ("guard", NO_DATA))
 
     def _after_crash(self) -> None:
         facts = self._facts

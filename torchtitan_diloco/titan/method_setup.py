@@ -97,6 +97,7 @@ def build_setup(
         gateways=config.island.gateways,
         background=built_in and transport.shards_payloads,
         rewarm_steps=rewarm_steps,
+        has_hub=built_in and transport.uses_hub,
         tokens=config.token_budget,
         cooldown_start=config.cooldown_start,
         site=site_name(config),

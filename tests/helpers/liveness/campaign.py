@@ -6,6 +6,7 @@ The queues never end, so there are times when one site runs or none.
 import json
 import math
 import random
+import re
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,7 +15,7 @@ from unittest import mock
 import numpy as np
 import torch
 
-from harness.sites import Site
+from harness.sites import OUT_OF_DATA, Site
 from tests.helpers.leasing_sites import ELASTIC
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS, STEP_S, TRANSPORT, GlooNetwork
 from tests.helpers.liveness.search import Marking
@@ -26,6 +27,8 @@ from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
 
 JOB_S, QUEUE_S, FAULTS_S, LIMIT_S = 240.0, 160.0, 500.0, 30_000.0
+HANDOVER_S = 60.0
+"""A fault that ends this long before a site without data leaves cannot have disturbed its handover."""
 IDLE_S = 2 * SETTINGS.patience_s + 4 * TRANSPORT.exchange_timeout_s
 """No job may hold its nodes for longer without a step. It can lose the Lighthouse, lose a peer and then fail to rejoin."""
 
@@ -72,6 +75,7 @@ class Campaign:
         self.initial_tokens = {}  # by fragment and lineage
         self.contributors = set()
         self.merged_at = {}  # by island
+        self.out_of_data = {}  # by island: when its chain ended for that reason
         self.faults_until = 0.0
         self.calm_since = 0.0  # the start of the latest fault, or its end if it cuts off the Lighthouse
         for _ in range(islands):
@@ -133,7 +137,8 @@ class Campaign:
     def chain(self, site):
         """Run jobs as Slurm would. Some crashes are followed by a restart in the same job."""
         reason, alone_since = "", None
-        while reason != "done":
+        self.out_of_data.pop(site.island.id, None)
+        while reason not in ("done", OUT_OF_DATA):
             site.done = False  # it may have been killed during its last save
             restarts = reason == "killed" and self.rng.random() < 0.5
             self.clock.sleep(5.0 if restarts else self.rng.expovariate(1 / QUEUE_S))
@@ -143,6 +148,26 @@ class Campaign:
             if alone_since is not None and self.faults_until < alone_since:
                 assert not reason.startswith("waited"), "the last island to leave does not resume alone"
             alone_since = self._alone_since(site) if reason == "walltime" else None
+            if reason == OUT_OF_DATA:
+                self.out_of_data[site.island.id] = self.clock.now
+            for awaited in self.awaited_without_data(reason):
+                self.clock.spawn(partial(self.chain, awaited))
+
+    def awaited_without_data(self, message):
+        """Return the sites that a person submits again, because a job has waited for them after their data had ended.
+
+        Only a fault may make that necessary: the island that has taken their model must have lost it again.
+        """
+        goal = re.match(r"waited .*? for (island \d+(?: or island \d+)*|\d+ islands)", message)
+        named = set(map(int, re.findall(r"island (\d+)", goal[1]))) if goal else set()
+        if goal and not named:  # the job has lost its saved membership, and must hear from all
+            named = set(self.out_of_data)
+        awaited = sorted(named) if named <= self.out_of_data.keys() else []
+        for number in awaited:
+            ended_at = self.out_of_data.pop(number)
+            assert self.faults_until > ended_at - HANDOVER_S, f"island {number} has left without a handover"
+            self.note(f"island {number} is submitted again, without data")
+        return [self.sites[number] for number in awaited]
 
     def _alone_since(self, site):
         """Return when another site last made a step, if this site has clearly trained on alone since."""
@@ -239,7 +264,7 @@ class Campaign:
 
     def _is_stalled(self, site):
         """Whether a member has waited for a slot for far longer than it takes to notice a cut."""
-        has_trained = site.is_running and site.stepped_at > site.process.started
+        has_trained = site.is_running and site.stepped_at > site.process.started and not site.has_no_data
         if not has_trained or site.done or site.method.session.must_rejoin():
             return False
         return self.clock.now - max(site.stepped_at, self.calm_since) > 3 * TRANSPORT.exchange_timeout_s

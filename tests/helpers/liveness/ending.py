@@ -11,6 +11,7 @@ import torch
 
 from harness.deployment import VirtualDeployment
 from harness.links import Https, Spool
+from harness.sites import OUT_OF_DATA
 from tests.helpers.liveness.search import Search, searching
 from torchtitan_diloco.outer.slots import ENDLESS
 
@@ -28,7 +29,14 @@ class WholeRun(Search):
 
     @property
     def healthy(self):
-        return [site for site in self.sites if site is not self.lost]
+        return [
+            site for site in self.sites if site is not self.lost and site.island.id not in self.out_of_data
+        ]
+
+    @property
+    def dispensable(self):
+        """The sites without which the others have the data to finish."""
+        return self.sites
 
     def set_budget(self, seconds):
         """Give the run the tokens that its sites train in that time. Call before the clock runs."""
@@ -72,7 +80,12 @@ class WholeRun(Search):
         """Require that the healthy sites finish the budget without giving up a job, and that all hold one final model."""
         self.clock.run(seconds, lambda: all(site.done and not site.running for site in self.healthy))
         for island, reason in self.reasons:
-            is_harmless = self.sites[island] is self.lost or reason in ("done", "killed", "walltime")
+            is_harmless = self.sites[island] is self.lost or reason in (
+                "done",
+                "killed",
+                "walltime",
+                OUT_OF_DATA,
+            )
             assert is_harmless, f"healthy island {island} has given up its job: {reason}"
         unfinished = [site.island.id for site in self.healthy if not site.done]
         assert not unfinished, f"islands {unfinished} have not finished in {seconds:.0f} s"
@@ -81,18 +94,18 @@ class WholeRun(Search):
         assert final is not None, "the hub has no milestone of the final model"
         assert self.history.counts(final.state).sum(axis=1).max() >= self.budget, "the budget is not spent"
         for site in self.sites:
-            for index, weight in enumerate(site.method.setup.feed.model) if site.done else ():
+            for index, weight in enumerate(site.model) if site.done else ():
                 is_same = torch.equal(weight.data, final.state.states[index].anchor)
                 assert is_same, f"island {site.island.id} has finished with another model"
         self.require_sound_history()
 
 
-def run_to_the_end(folder, seed):
+def run_to_the_end(folder, seed, kind=WholeRun):
     """Run a seed of about two hours. Its budget may run out during the faults."""
     rng = random.Random(f"links {seed}")
     links = rng.choices(LINKS, k=rng.choice([2, 2, 3]))
     options = {"links": links, "slowdown": 25, **TIMEOUTS}
-    with searching(VirtualDeployment, folder, seed, None, len(links), WholeRun, **options) as run:
+    with searching(VirtualDeployment, folder, seed, None, len(links), kind, **options) as run:
         run.set_budget(FAULTS_S * rng.uniform(0.2, 0.6 if run.config.method == "diloco" else 1.1))
         if seed % 8:
             run.require_merges(FAULTS_S, merges=1)
@@ -102,9 +115,9 @@ def run_to_the_end(folder, seed):
         if rng.random() < 0.8:
             is_in_outage = rng.random() < 0.5
             when = start + outage_s * rng.random() if is_in_outage else began + FAULTS_S * rng.random() ** 2
-            run.lose(rng.choice(run.sites), when)
+            run.lose(rng.choice(run.dispensable), when)
         if seed % 8:  # a first job does not wait for hours, because its address may be wrong
-            run.schedule(rng.choice(OUTAGES), rng.choice(run.healthy), start, outage_s)
+            run.schedule(rng.choice(OUTAGES), rng.choice(run.healthy or run.sites), start, outage_s)
         run.inject(3, FAULTS_S if seed % 8 else 1500.0)
         run.clock.run(max(0.0, began + FAULTS_S - run.clock.now))
         run.require_end(20 * FAULTS_S)

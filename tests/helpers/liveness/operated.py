@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from unittest import mock
 
+from harness.sites import HANDS_OVER, OUT_OF_DATA
 from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.campaign import JOB_S, LIMIT_S, QUEUE_S, GlooSite
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE
@@ -225,6 +226,7 @@ class OperatedCampaign(Operator, PacedCampaign):
         for site in sites:
             if site.submitted is None:
                 site.submitted = self.clock.now
+                self.out_of_data.pop(site.island.id, None)
                 self.clock.spawn(partial(self._chain, site, site.submitted))
 
     def chain(self, site):
@@ -246,6 +248,9 @@ class OperatedCampaign(Operator, PacedCampaign):
             if self._ends_chain(site, result[0]):
                 site.submitted = None
                 return
+            self.submit(*self.awaited_without_data(result[0]))
+            if result[0] == HANDS_OVER:  # it may wait for a site whose folder is refused
+                self._submit_empty([other for other in self.outdated if not other.submitted])
             waits = waits + 1 if result[0].startswith("waited") else 0
             assert waits < REQUEUES or not self.finishers, f"island {site.island.id} never learns of the end"
             if waits and waits % 5 == 0:
@@ -264,17 +269,8 @@ class OperatedCampaign(Operator, PacedCampaign):
         elif self.needs_person and not self.finishers:
             self.submit(*(other for other in self.sites if other not in self.outdated))
         # A site that has lost its saved membership must hear from all others, also from one that was refused.
-        for refused in [
-            other
-            for other in self.outdated
-            if f"for island {other.island.id}," in message and not other.submitted
-        ]:
-            self.note(
-                f"island {refused.island.id} is submitted with an empty folder, as its refusal has asked"
-            )
-            self.outdated.remove(refused)
-            self.clear(refused)
-            self.submit(refused)
+        named = [other for other in self.outdated if f"for island {other.island.id}," in message]
+        self._submit_empty([other for other in named if not other.submitted])
         asks_for_more = self.tokens and any(site.tokens > other.tokens for other in self.finishers)
         has_unknown_end = self.has_unmarked_end and self.reopened_at is not None and not self.finishers
         if (asks_for_more and "submit that site" in message) or has_unknown_end:
@@ -282,6 +278,13 @@ class OperatedCampaign(Operator, PacedCampaign):
             for other in self.sites:
                 other.tokens = site.tokens
             self._reopen([other for other in self.sites if other.has_model])
+
+    def _submit_empty(self, refused):
+        for site in refused:
+            self.note(f"island {site.island.id} is submitted with an empty folder, as its refusal has asked")
+            self.outdated.remove(site)
+            self.clear(site)
+            self.submit(site)
 
     def _ends_chain(self, site, reason):
         number = site.island.id
@@ -295,6 +298,8 @@ class OperatedCampaign(Operator, PacedCampaign):
             is_late = not site.took_part and not self._is_needed_to_begin(site)
             is_excused = is_unknown or is_late or self.needs_person or site in self.outdated
             assert has_ended or is_excused, f"an old end stops island {number}"
+        elif reason == OUT_OF_DATA:
+            self.out_of_data[number] = self.clock.now
         elif reason != "done":
             return False
         elif self._asks_for_more(site):  # the job has missed the edit
@@ -373,6 +378,7 @@ class OperatedCampaign(Operator, PacedCampaign):
             # No history is left that has a slot in which to adopt an amendment.
             self.earlier_ends, self.earlier_rank, self.acknowledged = [], (0, 0), {}
         self.needs_person = True
+        self.faults_until = max(self.faults_until, self.clock.now)
         self.submit(site)
 
     def lower_budget(self):
@@ -597,6 +603,9 @@ class OperatedCampaign(Operator, PacedCampaign):
             self.require_beginning(site.learner.model)
         self._require_longest_history(first)
         self._require_amendments(first)
+        self.require_audit()
+
+    def require_audit(self):
         folders = [site.folder for site in self.sites if site not in self.outdated and site.folder.exists()]
         for audited in [folders, *([folder] for folder in folders)]:
             assert not (problems := audit_run(audited).problems), f"the audit of {audited} fails: {problems}"

@@ -9,6 +9,7 @@ from unittest import mock
 
 import torch
 
+from harness.sites import OUT_OF_DATA
 from tests.helpers.leasing_sites import ELASTIC, early_repeats
 from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.reporting import ReportingDeployment, ReportingSite
@@ -108,6 +109,8 @@ class OperatedSearch(Operator, Search):
             self.note(f"island {number} ends with step {site.checkpoint_step} saved: {reason}")
             if reason == "done" and self.chains.get(number) is chain:
                 self._require_a_final_model(site)
+                del self.chains[number]
+            elif reason == OUT_OF_DATA and self.chains.get(number) is chain:
                 del self.chains[number]
 
     def _stop(self, *sites):
@@ -266,7 +269,7 @@ class OperatedSearch(Operator, Search):
         number = site.island.id
         anchors = self.finals.get(site.method.outer.lineage)
         assert anchors, f"island {number} has finished before the run"
-        for weight, anchor in zip(site.method.setup.feed.model, anchors, strict=True):
+        for weight, anchor in zip(site.model, anchors, strict=True):
             assert torch.equal(weight.data, anchor), f"island {number} has finished with another model"
 
     def require_final_model(self):
@@ -278,6 +281,9 @@ class OperatedSearch(Operator, Search):
         budget = AgreedBudget.of(state.amendments).tokens
         interval = len(self.sites) * self.config.sync_every
         assert state.merged_tokens >= budget - interval, "the budget is not spent"
+        self.require_audit()
+
+    def require_audit(self):
         folders = [site.folder for site in self.sites if site.folder.exists()]
         assert not (problems := audit_run(folders).problems), f"the audit fails: {problems}"
 

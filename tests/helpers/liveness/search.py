@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from harness.sites import LinkedSite
+from harness.sites import OUT_OF_DATA, LinkedSite
 from harness.virtual_feed import LeasedFeed
 from tests.helpers.decoupled import config_of
 from tests.helpers.leasing_sites import ELASTIC, source
@@ -122,6 +122,7 @@ class Search:
             self.add_site()
         self.interval_s = shape["sync_every"] * max(site.step_s for site in self.sites)
         self.ended, self.stops, self.injected = False, Counter(), Counter()
+        self.out_of_data = set()  # the islands whose chains have ended for that reason
         self.reasons = []  # the island and the reason of every job's end
 
     def new_learner(self, island):
@@ -157,6 +158,9 @@ class Search:
             phase = site.method.setup.drain.phase
             self.stops[phase if phase in (UNMERGED, NEVER_MERGED) else reason] += not self.ended
             self.note(f"island {site.island.id} ended: {reason}")
+            if reason == OUT_OF_DATA:
+                self.out_of_data.add(site.island.id)
+                return
             self.clock.sleep(self.deployment.step_s)
             self.clock.sleep(math.inf, lambda: self.ended or self.clock.now >= site.queued_until)
 
@@ -221,7 +225,7 @@ class Search:
                     len(self.history.merges),
                     {i for index, i in everything if merged[index, i] < merges},
                 )
-            return seen[1]
+            return seen[1] - self.out_of_data
 
         self.clock.run(seconds, lambda: not lacking())
         assert not lacking(), f"islands {sorted(lacking())} are not merged {merges} times in {seconds:.0f} s"

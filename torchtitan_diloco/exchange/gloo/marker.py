@@ -57,6 +57,7 @@ class Marker:
         self._takeovers: tuple[Takeover, ...] = ()
         self._fragments = 1
         self._since = 0.0
+        self._has_no_data = False
         self._marked = Mark(hello.island)
         self._restarts = 0  # ``Membership.restarts`` at that mark
         self._next_mark = 0.0
@@ -99,7 +100,8 @@ class Marker:
         marked = {mark.island for mark in marks}
         return [m for m in earlier if m.island not in marked and not (m.ended and self.origin)] + marks
 
-    def _of_own_run(self) -> list[Mark]:
+    def of_own_run(self) -> list[Mark]:
+        """Return the marks of the island's run, or none if they cannot be read."""
         with suppress(Resumable):
             return marks_of_run(self.read(self._generation), self.origin.began if self.origin else 0)
         return []
@@ -111,7 +113,7 @@ class Marker:
     def check_place(self) -> None:
         """Raise UserError if the island's model is at another place. Peers would take this job for a purged site."""
         if self._is_needed:
-            self.require_own_place(self._of_own_run())
+            self.require_own_place(self.of_own_run())
 
     def require_own_place(self, marks: list[Mark]) -> None:
         """Like ``check_place``, with marks that have been read."""
@@ -126,14 +128,14 @@ class Marker:
 
     def shows_rollback(self) -> bool:
         """Return whether an island has marked a later generation than this island's, and still holds it."""
-        return any(mark.generation > self._generation for mark in latest_marks(self._of_own_run()).values())
+        return any(mark.generation > self._generation for mark in latest_marks(self.of_own_run()).values())
 
     def finished_islands(self, standing: int = 0) -> list[int]:
         """Return the islands that have told the Lighthouse that they have finished this run, at its present length.
 
         An end with less than ``standing`` does not count.
         """
-        marks = self._of_own_run()
+        marks = self.of_own_run()
         end = standing_end(marks)
         is_this_end = end and end.length >= self.length and end.generation == self._generation
         return finished_islands(marks) if end and is_this_end and end.standing >= standing else []
@@ -165,6 +167,13 @@ class Marker:
             mark = replace(self._describe(self._since), is_ending=True)
             self.is_ending = self._membership.lost_since is None and self._send(mark)
         return self.is_ending or not self._is_needed
+
+    def mark_end_of_data(self) -> None:
+        """Mark that the island trains no more, so that no other island without data waits for it."""
+        self._has_no_data = True
+        self._since = self._since or time.time()
+        if self._membership.lost_since is None:
+            self._send(self._describe(self._since))
 
     def mark_wait(self) -> Mark:
         """Mark what a waiting island holds, and return that mark."""
@@ -203,6 +212,7 @@ class Marker:
             tokens=self._tokens,
             budgets=self._budgets,
             is_ending=self.is_ending and not ended,
+            has_no_data=self._has_no_data,
         )
 
     def _send(self, mark: Mark) -> bool:
@@ -218,4 +228,4 @@ class Marker:
 def _outline(mark: Mark) -> tuple[object, ...]:
     """Return all but the progress, apart from whether there is any."""
     history = mark.began, mark.generation, bool(mark.standing), mark.term, mark.amendments, mark.budgets
-    return *history, mark.holders, mark.length, mark.since, mark.is_ending
+    return *history, mark.holders, mark.length, mark.since, mark.is_ending, mark.has_no_data

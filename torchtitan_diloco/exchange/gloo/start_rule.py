@@ -20,6 +20,7 @@ from torchtitan_diloco.net.mark_queries import (
     finished_islands,
     has_taken_part,
     holders_in,
+    islands_without_data,
     latest_marks,
     marks_of_run,
     standing_end,
@@ -271,6 +272,10 @@ def _wait_for_members(facts: Facts, end: Mark | None, rivals: Sequence[int] = ()
         goal = f"{names}, which left with a newer model than this island's checkpoint"
     else:
         goal = f"{names}, which may have trained on without this island"
+    if set(facts.awaited or rivals) & islands_without_data(
+        marks_of_run(facts.marks or (), facts.origin.began)
+    ):
+        goal += "; submit a site whose data has ended once more, and it hands the model over"
     remedy = f"keep both sites' jobs queued; if that site is lost for good, see {GUIDE} on creating {facts.override}"
     return _wait(facts, goal, remedy)
 

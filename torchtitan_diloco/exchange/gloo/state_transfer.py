@@ -7,6 +7,7 @@ from torchtitan_diloco.errors import RunRepeated
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
+from torchtitan_diloco.exchange.gloo.handover import Handover
 from torchtitan_diloco.exchange.gloo.published_state import PublishedState
 from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
@@ -115,6 +116,9 @@ class StateTransfer:
         """Serve the final state to late islands. Return a warning if a peer holds a different lineage, else ""."""
         self._linger()
         return self.rendezvous.several_ends(self._published) if self._published is not None else ""
+
+    def handover(self, num_islands: int) -> Handover:
+        return Handover(self._connection, num_islands, self._stop, self._last_served, self._report_wait)
 
     def stop(self) -> None:
         """End the current and all later waits."""

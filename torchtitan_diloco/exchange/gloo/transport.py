@@ -12,6 +12,7 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
+from torchtitan_diloco.exchange.gloo.handover import Handover
 from torchtitan_diloco.exchange.gloo.membership import Peer
 from torchtitan_diloco.exchange.gloo.slot_exchange import SlotExchange
 from torchtitan_diloco.exchange.gloo.state_transfer import StateTransfer
@@ -222,6 +223,10 @@ class GlooTransport(Transport):
     @property
     def confirming(self) -> bool:
         return self._slots.confirming
+
+    def handover(self, num_islands: int) -> Handover:
+        """Return the means to pass the model on, for a member that has no open slot and will offer none."""
+        return self._states.handover(num_islands)
 
     def stop(self) -> None:
         self._states.stop()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
-from torchtitan_diloco.observe.events import MILESTONE_COMMAND, NOT_JOINED
+from torchtitan_diloco.observe.events import MILESTONE_COMMAND, NO_DATA, NOT_JOINED
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
 from torchtitan_diloco.observe.summary.watch import describe_unmerged, judge
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
@@ -22,7 +22,7 @@ KINDS = (
     "diverged", "held_out", "different_models", "outlier", "lost_work", "no_merge", "optimizer", "failed",
     "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "load_step",
     "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend", "unmerged", "site_gone", "hub_reset",
-    NOT_JOINED, "fork", "probation", "site_behind", "stale", "thread", "milestone_command", "share",
+    NOT_JOINED, "fork", "probation", "site_behind", "stale", "thread", "milestone_command", "share", NO_DATA,
 )  # fmt: skip
 """The kinds of this package. Plug-ins may raise others."""
 OF_THE_RESULT = (
@@ -247,7 +247,7 @@ def _name(island: int, summary: Summary) -> str:
 
 def _failed_islands(run: Run) -> Iterator[Alert]:
     for island, summary in run.summaries().items():
-        if summary.state == "failed":
+        if summary.state == "failed" and NO_DATA not in summary.alerts:
             text = f"island {island} has failed and will not restart by itself: {summary.reason}"
             yield Alert("failed", text, island, not _is_abandoned(run, island))
 
