@@ -13,6 +13,8 @@ from tests.helpers.liveness.own_loader import (
     with_lengths,
 )
 from tests.helpers.seeds import single_seeds
+from torchtitan_diloco.exchange.gloo.handover import Handover
+from torchtitan_diloco.semi_sync.counted_batches import CountedBatches
 
 
 @pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=400))
@@ -44,3 +46,28 @@ def test_the_healthy_sites_of_a_hub_finish_the_budget(tmp_path, seed):
 def test_a_run_with_a_hub_survives_its_operator(tmp_path, seed):
     with operated(tmp_path, seed, kind=with_lengths(OwnOperatedSearch, seed)) as run:
         run.search()
+
+
+def search_with_a_lighthouse(folder, seed):
+    with campaign(folder, seed, kind=with_lengths(OwnCampaign, seed)) as run:
+        run.search(faults=(1, 2, 3) if seed % 3 == 0 else ())
+
+
+def search_with_a_hub(folder, seed):
+    run_to_the_end(folder, seed, with_lengths(OwnWholeRun, seed))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "search, owner, name, finding",
+    [
+        (search_with_a_lighthouse, CountedBatches, "follow", "merged twice"),
+        (search_with_a_hub, CountedBatches, "follow", "merged twice"),
+        (search_with_a_lighthouse, Handover, "awaited", "without a handover"),
+    ],
+)
+def test_the_searches_find_a_missing_safeguard(tmp_path, monkeypatch, search, owner, name, finding):
+    monkeypatch.setattr(owner, name, lambda *_, **__: [])
+    with pytest.raises(AssertionError, match=finding):  # noqa: PT012 - any seed may find it
+        for seed in range(60):
+            search(tmp_path / str(seed), seed)

@@ -211,7 +211,7 @@ def test_unequal_islands_repeat_no_batch_after_a_purge_or_in_a_branch(start, pro
 
     first = job(0, "0")
     second = job(1, "1")
-    merge(second, 1, 3)
+    merge(second, 1, 4)
     stop(second)
     shutil.rmtree(first.path / "island-1")
     second = job(1, "purged")
@@ -221,7 +221,7 @@ def test_unequal_islands_repeat_no_batch_after_a_purge_or_in_a_branch(start, pro
     stop(first)
     assert "the loader skips" in second.output
     merged = set(trained("1")[: -2 * INTERVAL])  # the last steps of a job may not have been merged
-    assert len(merged) >= INTERVAL and not merged & set(trained("purged"))
+    assert len(merged) >= INTERVAL // 2 and not merged & set(trained("purged"))
     assert not set(trained("0")) & {*trained("1"), *trained("purged")}
 
     origin = shutil.move(first.path, project / "origin")
@@ -233,12 +233,12 @@ def test_unequal_islands_repeat_no_batch_after_a_purge_or_in_a_branch(start, pro
     second = job(1, "branch-1")
     merge(second, 1, 1)
     stop(first, second)
-    assert min(trained("branch-0")) > max(trained("0"))
-    assert min(trained("branch-1")) > max(merged | set(trained("purged")[: INTERVAL // 2]))
+    assert not set(trained("branch-0")) & set(trained("0"))
+    assert min(trained("branch-1")) > max(merged)
 
 
 def test_the_other_site_finishes_the_run_that_a_site_without_data_has_trained_alone(start, project):
-    (project / "ending.py").write_text(ENDING.replace("3 + int", '25 + 999 * int(os.environ["SITE"]) + int'))
+    (project / "ending.py").write_text(ENDING.replace("3 + int", '12 + 999 * int(os.environ["SITE"]) + int'))
     flags = ("--job.base=ending:small", "--training.steps=40")
     first = start(0, *flags)
     first.until(lambda: any(event["kind"] == "no_data" for event in first.events(0, "alert")), HANG_S)

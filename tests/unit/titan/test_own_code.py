@@ -28,6 +28,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.first_sequence import SETTING as FIRST_SEQUENCE
+from torchtitan_diloco.semi_sync.counted_batches import CountedBatches
 from torchtitan_diloco.titan.own_checks import require_loader_parts
 from torchtitan_diloco.titan.own_loader import FoldedData
 
@@ -507,8 +508,58 @@ def test_another_split_reads_from_the_beginning_only_if_asked(use, before, after
     train_island(f"--data.loader_ranks={before}", "--training.steps=2")
     with pytest.raises(UserError, match=r"split otherwise.*exclude_from_loading"):
         train_island(f"--data.loader_ranks={after}")
-    asked = '--checkpoint.exclude_from_loading=["dataloader"]'
-    assert train_island(f"--data.loader_ranks={after}", asked)["steps"] == 4
+    assert train_island(f"--data.loader_ranks={after}", EXCLUDED)["steps"] == 4
+
+
+MERGING = ("--semi_sync.method=diloco", "--transport.kind=memory", "--semi_sync.sync_every=2")
+EXCLUDED = '--checkpoint.exclude_from_loading=["dataloader"]'
+
+
+def branch_of(origin, *flags):
+    """Train a branch for two steps, and return the positions that it has merged."""
+    weights = (f"--checkpoint.initial_load_path={origin}", "--checkpoint.initial_load_model_only=false")
+    train_island(*MERGING, *weights, "--job.name=branch", "--training.steps=6", *flags)
+    saved = Path("outputs/branch/island-0/checkpoint/step-6/outer.json")
+    return json.loads(saved.read_text())["outer"]["positions"]
+
+
+@pytest.mark.parametrize("origin", ["step-4", "milestones/step-4"])
+@pytest.mark.parametrize("changes", [(), (with_text_loader,)], ids=["own", "subclass"])
+def test_a_branch_continues_the_data_of_its_run(use, origin, changes, monkeypatch):
+    use(*changes)
+    trained = []
+    step = Trainer.train_step
+
+    def recording(trainer, batches):
+        drawn = next(batches)
+        trained.append(drawn[1].tolist())
+        step(trainer, iter([drawn]))
+
+    monkeypatch.setattr(Trainer, "train_step", recording)
+    train_island(*MERGING, "--job.name=whole", "--training.steps=6")
+    train_island(*MERGING)
+    assert list(branch_of(ISLAND / "checkpoint" / origin).values()) == [12]
+    assert trained[-2:] == trained[4:6]
+
+
+def test_a_branch_that_cannot_continue_the_data_stops_until_it_may_begin_again(use):
+    use()
+    train_island(*MERGING, "--data.loader_ranks=2")
+    origin = ISLAND / "checkpoint/step-4"
+    with pytest.raises(UserError, match=r"split otherwise.*exclude_from_loading"):
+        branch_of(origin, "--data.loader_ranks=1")
+    assert list(branch_of(origin, "--data.loader_ranks=1", EXCLUDED).values()) == [4]
+
+
+def test_a_milestone_from_before_batches_were_counted_stops_a_branch(use, monkeypatch):
+    use()
+    with monkeypatch.context() as earlier:
+        earlier.setattr(CountedBatches, "positions", lambda self: {})
+        earlier.setattr(CountedBatches, "state", lambda self: None)
+        train_island(*MERGING)
+    with pytest.raises(UserError, match="only its own latest checkpoint"):
+        branch_of(ISLAND / "checkpoint/milestones/step-4")
+    assert branch_of(ISLAND / "checkpoint/step-4")["loader.0.4.uncounted/0"] == 4
 
 
 def test_a_position_that_does_not_fit_gets_the_remedy_for_the_data(use):
