@@ -280,6 +280,16 @@ def test_an_island_saves_if_the_loader_of_one_rank_ends(project):
     assert (run.path / "island-0/checkpoint/step-3").is_dir()
 
 
+def test_run_lets_the_other_island_finish_if_the_data_of_one_ends(project):
+    (project / "ending.py").write_text(
+        ENDING.replace('3 + int(os.environ["RANK"])', "7 if self.first < 2 else 99")
+    )
+    flags = ("--job.base=ending:small", "--training.steps=30")
+    with local_run(project, project / "sums.toml", *flags, name="sums", path=project) as run:
+        assert run.end(400) == 1, run.output + run.errors
+    assert [run.state(island)["state"] for island in (0, 1)] == ["fatal", "done"]
+
+
 def test_torchtitans_entry_point_trains_the_one_added_function(project):
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "-m", "torchtitan.train"]
     file = project / "sums.toml"

@@ -68,7 +68,15 @@ def test_a_mark_of_release_080_is_shown_too(command):
     assert "The newest model is at island 1." in command("status run.toml")
 
 
-def test_check_reports_only_a_failed_thread(command):
+def test_check_reports_a_site_without_data_until_the_run_has_finished(command):
+    ended = Mark(0, 5, standing=80, since=1.0, has_no_data=True)
+    assert "[no_data]: island 0: its data has ended" in command(
+        "status run.toml --check", ended, AHEAD, code=1
+    )
+    assert command("status run.toml --check", ended, Mark(1, 5, standing=200, ended=3.0)) == ""
+
+
+def test_check_reports_a_failed_thread(command):
     assert command("status run.toml --check", AHEAD) == ""
     Path("outputs/run/lighthouse.alert").write_text("OSError")
     assert "the Lighthouse: OSError" in command("status run.toml --check", code=1)
