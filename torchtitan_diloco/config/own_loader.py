@@ -22,7 +22,8 @@ def needs_parts(config: RunConfig) -> bool:
 
 def written_ranks(config: RunConfig) -> int:
     """Return the data-parallel ranks of the largest island whose size the file gives, or 0 if it gives none."""
-    ranks = max((size.nodes or 1) * (size.ranks or 0) for size in config.islands or [config.slurm])
+    of_every_island = (config.slurm.nodes or 1) * (config.slurm.ranks or 0)
+    ranks = max((table.nodes * (table.ranks or 0) for table in config.islands), default=of_every_island)
     degrees = config.parallelism
     copies = degrees.tensor_parallel_degree * degrees.pipeline_parallel_degree
     copies *= degrees.context_parallel_degree

@@ -6,7 +6,7 @@ batches of discarded steps are left out.
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -202,7 +202,7 @@ class CountedBatches:
             self._is_at_beginning = False
             yield batches[0]
 
-    def _draw(self) -> Sequence[Any]:
+    def _draw(self) -> list[Any]:
         """Return this rank's next batch in a list, which is empty at the end of its data."""
         parts = self._parts
         for rank in range(parts.ranks):
