@@ -49,7 +49,7 @@ class OwnLearner:
         return len(batch)
 
 
-class OwnLoaders:
+class SiteLoaders:
     """A part of a search.
 
     Attributes:
@@ -87,21 +87,21 @@ def with_lengths(kind, seed):
     return type(kind.__name__, (kind,), {"lengths": lengths, "lasting": rng.choice([0, 1])})
 
 
-class OwnCampaign(OwnLoaders, Campaign):
+class OwnCampaign(SiteLoaders, Campaign):
     pass
 
 
-class OwnOperatedCampaign(OwnLoaders, OperatedCampaign):
-    coordinates = 4 * OwnLoaders.coordinates  # a loader does not go back to the batches of lost histories
+class OwnOperatedCampaign(SiteLoaders, OperatedCampaign):
+    coordinates = 4 * SiteLoaders.coordinates  # a loader does not go back to the batches of lost histories
 
 
-class OwnWholeRun(OwnLoaders, WholeRun):
+class OwnWholeRun(SiteLoaders, WholeRun):
     @property
     def dispensable(self):
         return [site for site in self.sites if self.runs_out(site.island.id)] or self.sites
 
 
-class OwnOperatedSearch(OwnLoaders, OperatedSearch):
+class OwnOperatedSearch(SiteLoaders, OperatedSearch):
     samples = 256  # about the budget
 
     def raise_budget(self, sites=None):
