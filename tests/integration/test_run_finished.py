@@ -29,7 +29,8 @@ def test_an_island_that_was_lost_before_the_end_takes_the_final_state_of_the_oth
         assert again.end() == 0, again.output + again.errors
     assert "continuing the unfinished run" in again.output and "(not done: island 1)" in again.output
     back = again.incarnations(1)[-1]
-    kinds = [event["event"] for event in back if event["event"] not in ("waiting", "account")]
+    others = ("waiting", "account", "validation", "milestone")
+    kinds = [event["event"] for event in back if event["event"] not in others]
     assert kinds == ["start", "heal", "join", "checkpoint", "leave", "end"]
     assert {again.state(i)["state"] for i in (0, 1)} == {"done"}
     assert (again.island(1) / "checkpoint" / f"step-{STEPS}" / ".metadata").is_file()

@@ -97,7 +97,7 @@ def battered(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator
     """Kill and restart island 1, stop the run, then finish it with the same command."""
     cwd = tmp_path_factory.mktemp("battered-sync")
     config = write_config(cwd, corpus)
-    arguments = (*SYNC, "--training.steps", "60")
+    arguments = (*SYNC, "--training.steps", "60", "--lighthouse.heartbeat_timeout_s", "5")
     with local_run(cwd, config, *arguments, "--debug.pace_step_seconds", str(PACE_S)) as run:
         run.until_step(7)
         for trainer in run.trainers(1):

@@ -3,6 +3,8 @@
 from datetime import timedelta
 
 from torch.distributed import PrefixStore, run
+from torch.distributed.elastic.multiprocessing import SignalException
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import (
     RendezvousInfo,
     RendezvousParameters,
@@ -35,4 +37,10 @@ class LoopbackRendezvous(StaticTCPRendezvous):
 
 if __name__ == "__main__":
     rendezvous_handler_registry.register(BACKEND, LoopbackRendezvous)
-    run.main()
+    try:
+        run.main()
+    except (
+        ChildFailedError,
+        SignalException,
+    ) as error:  # a stack trace would point at this file, and not at the cause
+        raise SystemExit(str(error)) from None

@@ -2,8 +2,6 @@
 
 import re
 import signal
-import subprocess
-import sys
 from contextlib import ExitStack
 from functools import cache
 from unittest import mock
@@ -13,10 +11,10 @@ import pytest
 
 from harness import real_run
 from harness.hub_islands import RUN
-from harness.real_run import REPO, HandStarted, local_run, offline, write_config
-from harness.releases import extract
+from harness.real_run import REPO, HandStarted, local_run, write_config
 from tests.helpers import hub_process
 from tests.helpers.hub_process import HubProcess
+from tests.helpers.releases import unpack
 from torchtitan_diloco import __version__
 from torchtitan_diloco.observe.tape import has_bounded_leases, has_fused_rda
 from torchtitan_diloco.store.hub_terms import stored_manifest
@@ -30,22 +28,6 @@ pytestmark = pytest.mark.titan03  # releases before 0.3.0 do not support TorchTi
 def package_of(tmp_path_factory):
     """Return a function that unpacks a release's package from the git history, once."""
     return cache(lambda release: unpack(RELEASES[release], tmp_path_factory.mktemp("released")))
-
-
-def unpack(commit, folder):
-    try:
-        extract(commit, "torchtitan_diloco", folder)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and a history that includes {commit}")
-    # An installed copy of the package must not take precedence.
-    found = subprocess.check_output(
-        [sys.executable, "-c", "import torchtitan_diloco; print(torchtitan_diloco.__file__)"],
-        cwd=folder.parent,
-        env=offline() | {"PYTHONPATH": str(folder)},
-        text=True,
-    )
-    assert found.startswith(str(folder))
-    return folder
 
 
 class Sites:
