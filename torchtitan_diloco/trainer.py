@@ -73,6 +73,7 @@ from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
 from torchtitan_diloco.titan.own_classes import overridden
 from torchtitan_diloco.titan.own_loader import FoldedData, ending_together, first_digest
 from torchtitan_diloco.titan.pipeline import last_stage_loss
+from torchtitan_diloco.titan.state_precision import keep_state_precision
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
 from torchtitan_diloco.titan.tensors import model_parameters
 from torchtitan_diloco.titan.train_timeout import TrainTimeout
@@ -148,6 +149,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self.checkpointer.states[DATALOADER] = folded
         require_lambda_schedule(self.lr_schedulers)
         self._optimizer_changes = keep_hyperparameters(self.optimizers.optimizers)
+        for optimizer in self.optimizers.optimizers:
+            keep_state_precision(optimizer)
         choose_products(self.optimizers.optimizers, config.emulate_bfloat16)
         self.train_timeout = TrainTimeout(config.comm.train_timeout_seconds, self.parallel_dims)
         self.group = IslandGroup(GROUP_TIMEOUT_S)

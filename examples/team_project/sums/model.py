@@ -48,7 +48,8 @@ class NormalizedEmbedding(Embedding):
     def forward(self, tokens):
         hidden = super().forward(tokens)
         if self.training:
-            self.mean_square.lerp_(hidden.detach().float().square().mean(), 0.1)
+            latest = hidden.detach().float().square().mean()
+            self.mean_square.lerp_(latest.to(self.mean_square.dtype), 0.1)
         return hidden / self.mean_square.sqrt().to(hidden.dtype)
 
 

@@ -22,7 +22,7 @@ sys.path.append(str(PROJECT))
 from sums import config_registry as team
 
 pytestmark = pytest.mark.ci
-TWO = 'job.base = "team:config"\nsemi_sync = {method = "diloco", num_islands = 2}\n'
+TWO = 'job.base = "team:config"\nsemi_sync = {method = "diloco", num_islands = 2}\ndata.loader_ranks = 1\n'
 
 
 class Changed(Embedding):

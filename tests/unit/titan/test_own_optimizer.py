@@ -71,6 +71,12 @@ def test_master_copies_change_no_bit_of_a_run_or_of_its_resume(train, factory, f
     assert train(factory, *resume) == train(keeping.Sign, *resume)
 
 
+def test_master_copies_of_bfloat16_weights_keep_their_precision_in_a_resume(train):
+    flags = ("--training.dtype=bfloat16", "--semi_sync.method=none")
+    whole = train(keeping.InState, *flags)["logged"]
+    assert train(keeping.InState, *flags, "--checkpoint.load_step=4")["logged"] == whole[4:]
+
+
 @pytest.mark.slow
 def test_copies_of_the_initial_weights_follow_a_warm_start(train):
     train(keeping.InState)
