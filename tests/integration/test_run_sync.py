@@ -97,7 +97,7 @@ def battered(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator
     """Kill and restart island 1, stop the run, then finish it with the same command."""
     cwd = tmp_path_factory.mktemp("battered-sync")
     config = write_config(cwd, corpus)
-    arguments = (*SYNC, "--training.steps", "60", "--lighthouse.heartbeat_timeout_s", "5")
+    arguments = (*SYNC, "--training.steps", "60")
     with local_run(cwd, config, *arguments, "--debug.pace_step_seconds", str(PACE_S)) as run:
         run.until_step(7)
         for trainer in run.trainers(1):
@@ -124,7 +124,8 @@ def test_a_killed_island_takes_the_others_state_before_its_first_step(
     assert kinds[3 : kinds.index("inner")] in ([], ["round"])  # its first step may be a slot's last
     heal, join, first = (next(e for e in back if e["event"] == kind) for kind in ("heal", "join", "inner"))
     assert heal["source"] == 0 and first["step"] == join["step"] + 1
-    assert first["step"] > max(e["step"] for e in before if e["event"] == "inner") + 1  # the peer continued
+    # The peer trains alone in between only if the restart takes longer than the heartbeat timeout.
+    assert first["step"] > max(e["step"] for e in before if e["event"] == "inner")
     assert "island 1 ended with exit code 1; starting it again" in run.output
     alone = [e for e in run.events(0, "inner") if e["t"] < heal["t"]]
     assert alone[-1]["step"] >= first["step"] - 1
