@@ -21,6 +21,7 @@ from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.observe.summary.folder import read_folders
 
 SMALL = ("--model.n_layers", "1", "--checkpoint.interval", "5", "--lighthouse.heartbeat_timeout_s", "15")
+KEEP_ALL = ("--checkpoint.keep_latest_k", "0")
 ENDLESS = ("--training.steps", "100000", "--debug.pace_step_seconds", "0.2")
 
 
@@ -56,7 +57,7 @@ def saved_steps(folder):
 
 
 def test_a_finished_run_returns_to_a_checkpoint_and_repeats_its_history_bit_for_bit(tmp_path, corpus, capsys):
-    config, options = write_config(tmp_path, corpus), (*SMALL, "--transport.kind", "hub")
+    config, options = write_config(tmp_path, corpus), (*SMALL, *KEEP_ALL, "--transport.kind", "hub")
     with local_run(tmp_path, config, *options) as run:
         assert run.end(400) == 0, run.output + run.errors
     losses = [event["loss"] for event in run.events(0, "inner")]
@@ -77,7 +78,7 @@ def test_a_finished_run_returns_to_a_checkpoint_and_repeats_its_history_bit_for_
 
 
 def test_a_training_run_goes_back_in_its_schedule_and_drops_its_moments(tmp_path, corpus):
-    options = (*SMALL, *ENDLESS, "--checkpoint.keep_latest_k", "0", "--lr_scheduler.warmup_steps", "1000")
+    options = (*SMALL, *ENDLESS, *KEEP_ALL, "--lr_scheduler.warmup_steps", "1000")
     with local_run(tmp_path, write_config(tmp_path, corpus), *options) as run:
         run.until_step(16, within_s=300)
         assert dispatch(["rollback", str(run.path), "--to", "10", "--skip-data"]) == 0
@@ -111,7 +112,7 @@ def test_load_step_rolls_back_the_hub_too_or_says_that_it_did_not(tmp_path, corp
         flags = (
             f"--islands 1 --transport.kind hub --training.steps {steps} --checkpoint.load_step {load_step}"
         )
-        with local_run(tmp_path, config, *SMALL, *flags.split()) as run:
+        with local_run(tmp_path, config, *SMALL, *KEEP_ALL, *flags.split()) as run:
             assert run.end(400) == 0, run.output + run.errors
         return run, " ".join(run.output.split())
 

@@ -393,7 +393,7 @@ def test_islands_whose_settings_differ_refuse_naming_the_keys(lighthouse: Lighth
     def join(gateway: Gateway, manifest: str) -> None:
         try:
             with pytest.raises(UserError) as caught:
-                gateway.join(2, {"data.manifest": manifest, "same": 1})
+                gateway.join(2, {"data.manifest": manifest, "agreed": 1})
             errors.append(str(caught.value))
         finally:
             gateway.transport.leave("refused")
@@ -403,7 +403,7 @@ def test_islands_whose_settings_differ_refuse_naming_the_keys(lighthouse: Lighth
     second = pool.submit(join, b, "bbb")
     first.result(timeout=20)
     a_error = errors[0]
-    assert "must agree on data.manifest" in a_error and "same" not in a_error
+    assert "must agree on data.manifest" in a_error and "agreed" not in a_error
     b.transport.stop()
     # The other is refused as well, or stopped while it waits for an island that has gone.
     assert second.exception(timeout=20) is None or isinstance(second.exception(), AssertionError | Resumable)
