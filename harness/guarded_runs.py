@@ -163,6 +163,7 @@ class Learner:
     def begin(self, method: SemiSync, setup: Setup) -> None:
         """Start a job."""
         self._global_model = lambda: global_model(method, setup)
+        self._lr_scale = lambda: method.lr_scale()
         self._drain = lambda: setup.drain.request("it leaves")
         self._steps.clear()
         self._batches.clear()
@@ -202,7 +203,7 @@ class Learner:
         (loss := self._loss(tokens)).backward()
         nn.utils.clip_grad_norm_(self.weights.values(), MAX_GRAD_NORM, foreach=True)
         decay = (1 + 1 / self.steps - progress) / (1 - warmup) if self.case.decays else 1.0
-        schedule = min(progress / warmup, decay)
+        schedule = min(progress / warmup, decay) * self._lr_scale()
         for optimizer in self.replica.optimizers:
             group = optimizer.param_groups[0]
             group["lr"] = rate = LR * schedule * self.island.rate(progress, self.job()) * group["lr"]

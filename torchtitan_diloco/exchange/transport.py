@@ -5,7 +5,7 @@ The other methods need other interfaces: "decoupled" the subclass in ``exchange.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
@@ -348,6 +348,11 @@ class Transport(ABC):
     def is_rolled_back(self) -> bool:
         """Whether the run is known to have a later generation than this island, which must then join again."""
         return False
+
+    @property
+    def requested_scales(self) -> Mapping[str, float] | None:
+        """The latest ``amend --lr-scale`` that waits at the coordinator, by its id. None until that has answered."""
+        return {}
 
     def offline_reason(self) -> str:
         """Return why the island should save and leave because its work cannot be merged, or ""."""

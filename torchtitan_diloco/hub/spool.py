@@ -83,6 +83,7 @@ class Sender:
     last_note_at: float = 0.0
     is_owed_note: bool = False
     fastest: Pace | None = None
+    lr_scales: dict[str, float] | None = None
     awaited: set[int] = field(default_factory=set)
 
 
@@ -198,6 +199,7 @@ class SpoolReader:
         try:
             alive = await self._request(sender.member, "POST", "/beat", note.body.get("beat"))
             sender.fastest = alive.get("fastest")
+            sender.lr_scales = alive["lr_scales"]
             sender.stranger = ""
         except RequestError as error:
             if error.kind == "stranger":
@@ -489,6 +491,7 @@ class SpoolReader:
             sorted(sender.awaited),
             sender.fastest,
             sender.wait.awaited,
+            sender.lr_scales,
         ).to_json()
         quiet_s = time.monotonic() - sender.last_note_at
         is_keepalive = sender.is_owed_note and quiet_s >= KEEPALIVE_S

@@ -15,7 +15,7 @@ import psutil
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.launcher.processes import Child
 from torchtitan_diloco.launcher.signals import StopRequests
-from torchtitan_diloco.observe.events import NO_DATA
+from torchtitan_diloco.observe.events import ALL_REJECTED, NO_DATA
 from torchtitan_diloco.observe.reading import (
     NEVER_MERGED,
     UNMERGED,
@@ -274,7 +274,7 @@ class Supervisor:
         step = state.step if state else 0
         if reported == "running" and code == 0:  # a full disk prevented the final state write
             reported, step = "resume", island.saved or 0
-        if reported == "fatal" and state and state.phase in ("guard", NO_DATA):  # the other islands continue
+        if state and state.phase in ("guard", ALL_REJECTED, NO_DATA):  # the other islands continue
             island.phase = Phase.FAILED
             self._notify(f"island {island.number} has left the run and is not restarted: {island.reason}")
         elif reported == "fatal":

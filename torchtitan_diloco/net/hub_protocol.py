@@ -212,12 +212,14 @@ class Admitted(Body, frozen=True, omit_defaults=False):
 class Alive(Body, frozen=True, omit_defaults=False):
     """Whether the island is admitted, and whether slots wait for islands to reconnect after a hub restart.
 
-    With ``semi_sync.keep_pace``, ``fastest`` is the pace of the fastest other member.
+    With ``semi_sync.keep_pace``, ``fastest`` is the pace of the fastest other member. ``lr_scales`` has the latest
+    ``amend --lr-scale`` that waits at the hub, by its id. It is None until a spool has brought the hub's answer.
     """
 
     member: bool
     settling: bool = False
     fastest: Pace | msgspec.UnsetType = msgspec.UNSET
+    lr_scales: dict[str, float] | None = {}
 
 
 class Announcement(Body, frozen=True):
@@ -271,7 +273,7 @@ class HubNote(Body, frozen=True):
         why, holdup: The ``why`` and ``awaited`` of the `Wait` of its join.
         stranger, noted: The reason that it is not a member, and the sequence number of the note that showed this.
         awaited: The other islands for which its open slots are waiting.
-        fastest: As in ``Alive``.
+        fastest, lr_scales: As in ``Alive``.
     """
 
     read: list[str]
@@ -282,3 +284,4 @@ class HubNote(Body, frozen=True):
     awaited: list[int] = []
     fastest: Pace | None = None
     holdup: Awaited = Awaited.OTHER
+    lr_scales: dict[str, float] | None = None

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 from threading import Lock
-from typing import Any
+from typing import Any, Final
 
 from torchtitan_diloco.durable import Lines, write_whole
 from torchtitan_diloco.errors import unwritable
@@ -25,6 +25,10 @@ TOGETHER = "TORCHTITAN_DILOCO_TOGETHER"
 """Environment variable that is not empty if `run` has started the Lighthouse and all of the run's islands."""
 JOBS_LEFT = "DILOCO_JOBS_LEFT"
 """Environment variable with the number of jobs that follow this one in its Slurm chain; unset if that is unknown."""
+AWAITS_CORRECTION = "TORCHTITAN_DILOCO_AWAITS_CORRECTION"
+"""Environment variable that is not empty if this Slurm job has requeued itself in the phase `ALL_REJECTED`."""
+ALL_REJECTED: Final = "all_rejected"
+"""The kind of alert, and the phase, of an island that the guard has stopped although the fault may be the run's."""
 MILESTONE_COMMAND = "milestone_command"
 """The alert about ``milestones.command``."""
 NO_DATA = "no_data"

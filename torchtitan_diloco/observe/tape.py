@@ -10,6 +10,7 @@ Each line is a JSON object with a ``kind``:
 - ``send``: after ``step``, it sent ``fragment``: base version, steps, tokens and proposed amendments.
 - ``discard``: after ``step``, it discarded its unsent progress, because some of its work was too stale.
 - ``jump``: after ``step``, it continued from the hub's step ``to``.
+- ``correct``: after a rejection, it used the requested ``lr_scale`` before the run did.
 - ``end``: it holds the final model.
 
 ``turn`` numbers the island's exchanges: one after each inner step, and several at the end of the run.
@@ -31,6 +32,7 @@ FIELDS = {
     "send": {"step", "fragment", "asked"},
     "discard": {"step"},
     "jump": {"step", "to"},
+    "correct": {"step", "lr_scale"},
     "wait": {"step"},
     "train": {"step"},
     "end": {"step"},

@@ -174,10 +174,19 @@ class DeltaGuard:
         if not (self._latest and 0 < self._config.max_rejections <= self._stored.rejections):
             return None
         return Rejected(
-            f"semi_sync.guard.max_rejections: {self._stored.rejections} deltas of this island were rejected, "
-            f"the last because {self._latest}. None of them was merged. Check the island's learning rate first, then "
+            f"{self.describe_rejections()}. None of them was merged. Check the island's learning rate first, then "
             "its other optimizer settings, its data and its nodes"
         )
+
+    def describe_rejections(self) -> str:
+        return (
+            f"semi_sync.guard.max_rejections: {self._stored.rejections} deltas of this island were rejected, "
+            f"the last because {self._latest}"
+        )
+
+    def forget_rejections(self) -> None:
+        """Count anew, because the likely cause is gone."""
+        self._stored.rejections = 0
 
     def roll_back(self, slot: int) -> None:
         """Forget the rejections, and a history whose scale dates from ``slot`` or later, since it may be the fault."""

@@ -24,6 +24,7 @@ from torchtitan_diloco.semi_sync.session import Session
 def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
     """Return the description and the flat tensors. Gateway only; a background thread calls this to store a fork."""
     sent, snapshots = loop.snapshots.state(loop.flights, loop.token_account.joins)
+    scales = loop.rejected_scale, loop.corrected_scale
     own = {
         "steps": loop.counters.steps,
         "tokens": loop.counters.tokens,
@@ -38,6 +39,7 @@ def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], di
         **({"merged": loop.budget.merged} if loop.budget else {}),
         "guard": session.guard.state() | loop.loss_guard.state(),
         **loop.rewarm.state(),
+        **({"lr_scales": scales} if any(scales) else {}),
         **loop.data.state(),
     }
     tensors = session.state.tensors() | session.wire.residuals() | snapshots
@@ -86,6 +88,7 @@ def _restore_own(
     loop.data.restore(own)
     loop.loss_guard.restore(own.get("guard") or {})
     loop.rewarm.restore(own)
+    loop.rejected_scale, loop.corrected_scale = own.get("lr_scales", (0.0, 0.0))
     held = list(loop.counters.tokens)
     for flight in loop.flights:  # the account has their deltas as merged
         held[flight.fragment] -= flight.sent.tokens if flight.sent else 0

@@ -1,5 +1,6 @@
 """The state of an outer loop, with the operations that keep its parts consistent."""
 
+import math
 from abc import abstractmethod
 from collections.abc import Sequence
 
@@ -49,6 +50,10 @@ class LoopState(SemiSync):
     """Initial run progress, with pretrained weights."""
     is_reopened = False
     """Whether the island had completed the run, and has stopped before it could follow a rollback."""
+    rejected_scale = 0.0
+    """The ``lr_scale`` at which the guard has rejected the island, until it passes again or gets a lower one."""
+    corrected_scale = 0.0
+    """A lower ``lr_scale`` that the island uses before the run does, or 0. See ``corrections``."""
 
     def __init__(self, setup: Setup) -> None:
         config = setup.config
@@ -196,6 +201,9 @@ class LoopState(SemiSync):
         return self.budget.schedule_step(self.clock, step, self.counters.tokens)
 
     def lr_scale(self) -> float:
+        return min(self.adopted_scale(), self.corrected_scale or math.inf)
+
+    def adopted_scale(self) -> float:
         # A resumed island may know of a slot whose result is not due yet.
         return self.live_config.lr_scale(self.flights[0].slot if self.flights else self.next_slot)
 

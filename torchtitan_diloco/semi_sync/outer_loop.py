@@ -1,10 +1,11 @@
 """Base class of methods that exchange fragments in slots.
 
 Subclasses define what an inner step and a slot do (see ``methods/diloco.py``). ``loop_state`` has what the island
-knows, and three modules work on that state:
+knows, and four modules work on that state:
 
 - ``entry`` joins, resumes, heals and follows rollbacks.
 - ``resets`` discards progress that must not be merged.
+- ``corrections`` lowers the learning rate of a rejected island, or stops it.
 - ``loop_checkpoint`` saves and restores the loop.
 """
 
@@ -18,6 +19,7 @@ import torch
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.corrections import Corrections, lower_scale
 from torchtitan_diloco.semi_sync.entry import Entry
 from torchtitan_diloco.semi_sync.entry_plan import Situation
 from torchtitan_diloco.semi_sync.loop_checkpoint import describe_loop, restore_loop
@@ -41,6 +43,7 @@ class OuterLoop(LoopState):
         state = weakref.proxy(self)
         self.progress_resets = Resets(state)
         self.run_entry = self.entry_class(state, self.progress_resets)
+        self._corrections = Corrections(state, self.progress_resets, lambda than: state.find_correction(than))
 
     @abstractmethod
     def exchange(self, step: int, at_once: bool = False) -> int:
@@ -63,6 +66,7 @@ class OuterLoop(LoopState):
         self.token_account.open([self.unmerged_tokens(i) for i in range(len(self.fragments))])
         if self.setup.dump_sends and self.outer and step == 0:
             self._dump("founding", list(enumerate(unsharded(state.anchor) for state in self.outer.states)))
+        self._corrections.after_join()
         # The island may have stopped or joined between a slot's last inner step and its outcome.
         return self.exchange(step)
 
@@ -84,8 +88,11 @@ class OuterLoop(LoopState):
     def reset_rejected(self) -> None:
         """Reset the island after the guard has rejected its delta. Raises Rejected if that has happened too often."""
         self.progress_resets.after_rejection()
-        if not self.complete():
-            self.progress_resets.check_rejections()
+        self._corrections.after_rejection(may_exit=not self.complete())
+
+    def find_correction(self, than: float) -> float:
+        """See ``corrections.lower_scale``. Gateway only."""
+        return lower_scale(self, than)
 
     def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> Verdict:
         """Judge the island's weights before it sends for ``slot`` or stops. Reset it if they are rejected.
@@ -100,8 +107,9 @@ class OuterLoop(LoopState):
         if verdict.is_rejected:
             self.progress_resets.after_rejection()
             self.data.discard(self.outer)
-            if may_exit:
-                self.progress_resets.check_rejections()
+            self._corrections.after_rejection(may_exit)
+        else:
+            self._corrections.after_check()
         return verdict
 
     # ---- stepping ----------------------------------------------------------------------------------------------------

@@ -48,10 +48,3 @@ class Resets:
         self.discard_progress("duplicate")
         cause = DUPLICATE.format(loop.setup.island)
         loop.data.reread(loop.outer, cause, has_open_slots=loop.has_open_slots())
-
-    def check_rejections(self) -> None:
-        """Raise Rejected if the guard has rejected the island too often."""
-        loop = self._loop
-        if error := loop.session_calls.ask(lambda session: session.guard.error()):
-            loop.data.record_guard_exit()
-            raise error

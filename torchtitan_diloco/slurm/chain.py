@@ -17,6 +17,7 @@ from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.finding import by_island, jobs_near, note_clusters, other_folders
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.slurm.progress import REJECTED_JOB
 from torchtitan_diloco.slurm.queued_scripts import (
     COMMAND_LINE,
     DRAIN_REASON,
@@ -134,7 +135,10 @@ class Chain:
         wanted = len(jobs) + length if extend else max(len(jobs), length)
         doubt = self._try_new_options(jobs)
         jobs = [job for job in self.jobs() if job.state != "COMPLETING"]
-        self._prepare_folder(jobs, stale=("stop",) if jobs else ("stop", "starts", "python-failures"))
+        if (self.folder / REJECTED_JOB).exists():
+            self._end_delays(jobs)
+        stale = ["stop", REJECTED_JOB]
+        self._prepare_folder(jobs, stale if jobs else [*stale, "starts", "python-failures"])
         outdated = self._update(jobs)
         if outdated and doubt:
             raise self._unknown_outcome(doubt)

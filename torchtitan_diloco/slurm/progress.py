@@ -12,6 +12,8 @@ from torchtitan_diloco.observe.reading import HUB
 
 STARTS = "starts"
 WAITED = "waited"
+REJECTED_JOB = "rejected-job"
+"""The file with the number of the job that waits for a correction of the run. `slurm submit` removes it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,10 +17,18 @@ from torchtitan_diloco.checkpoint.command_progress import Progress as CommandPro
 from torchtitan_diloco.checkpoint.command_progress import progress_in
 from torchtitan_diloco.checkpoint.milestone_command import Publisher
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, NO_DATA, RESTARTED, Trace
+from torchtitan_diloco.observe.events import (
+    ALL_REJECTED,
+    AWAITS_CORRECTION,
+    FEWER_NODES,
+    INCARNATION,
+    NO_DATA,
+    RESTARTED,
+    Trace,
+)
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
-from torchtitan_diloco.slurm.progress import STARTS, WAITED, Progress, read_progress, record
+from torchtitan_diloco.slurm.progress import REJECTED_JOB, STARTS, WAITED, Progress, read_progress, record
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, EXTENDED
 from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
 from torchtitan_diloco.slurm.short_jobs import has_time_left, is_last_start
@@ -200,6 +208,8 @@ class Supervisor:
             self._after_finish()
         elif island.phase == UNMERGED:
             self._after_unmerged(island)
+        elif island.phase == ALL_REJECTED:
+            self._after_rejection(island)
         elif island.phase == NEVER_MERGED:
             self._after_wait(self._record_outage("none of the island's work was merged", island))
         elif island.cause == HUB and island.state == "resume":
@@ -298,6 +308,28 @@ class Supervisor:
         if not self._restart(lost_node=False):
             self._after_wait(self._record_outage("the island's work is no longer merged", island))
 
+    def _after_rejection(self, island: IslandState) -> None:
+        """Wait for a correction without the nodes. It may come at any site, so the job looks again now and then."""
+        facts = self._facts
+        minutes = _backoff(self._count_outage())
+        (self._folder / REJECTED_JOB).write_text(facts.job)
+        self._do("log", f"ended at step {self._progress().step}: {island.reason}")
+        if self._stop.exists():
+            self._do("cancel_successors")
+        else:
+            self._requeue(EXIT_RESUMABLE, minutes)
+            # If Slurm refuses that, the chain lasts as long as it would have with training.
+            minutes = max(minutes, self._left_s // 60)
+            self._do("update_successors", f"begins in {minutes} minutes", _start_time(minutes))
+        self._do("exit", EXIT_RESUMABLE)
+
+    def _awaits_correction(self) -> bool:
+        """Return whether this job has requeued itself after a rejection, and `slurm submit` has not been run since."""
+        file = self._folder / REJECTED_JOB
+        awaits = file.exists() and file.read_text(errors="replace") == self._facts.job
+        file.unlink(missing_ok=True)
+        return awaits
+
     def _restart(self, lost_node: bool) -> bool:
         """Launch the island again in this job, and return whether that is allowed."""
         state = self._state
@@ -360,8 +392,7 @@ class Supervisor:
 
     def _record_outage(self, why: str, island: IslandState) -> _Wait:
         """Record that the hub or a route needs a repair. Gloo islands come here too."""
-        waits = self._state.hub_waits + 1
-        record(self._folder, WAITED, self._facts.job, 0, HUB, waits)
+        waits = self._count_outage()
         self._do("log", f"ended at step {self._progress().step}; {why}: {island.reason}")
         suspect = "transport.urls" if island.cause == HUB else "its connection to the run"
         return _Wait(
@@ -371,6 +402,12 @@ class Supervisor:
             verdict=f"nothing was merged at {waits} starts of this island; check {suspect}",
             may_fill_walltime=False,
         )
+
+    def _count_outage(self) -> int:
+        """Take back this launch's entry in ``starts``, and return the number of such waits in a row."""
+        waits = self._state.hub_waits + 1
+        record(self._folder, WAITED, self._facts.job, 0, HUB, waits)
+        return waits
 
     def _after_wait(self, wait: _Wait) -> None:
         """Give up the nodes, but not the job: requeue it, or pause in it if Slurm refuses."""
@@ -490,6 +527,7 @@ class Supervisor:
             self._do("log", notice)
         self._do("export", f"{INCARNATION}={self._incarnation()}", f"{FEWER_NODES}={notice}")
         self._do("export", f"{RESTARTED}={state.launches or ''}")
+        self._do("export", f"{AWAITS_CORRECTION}={'yes' if self._awaits_correction() else ''}")
         if state.end:  # Slurm before 23.02 does not set it, and no version updates it
             self._do("export", f"SLURM_JOB_END_TIME={state.end}")
         job, holder = self._lease_holder()

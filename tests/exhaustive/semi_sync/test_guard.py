@@ -272,7 +272,7 @@ def test_a_risen_loss_withholds_every_fragment_until_an_interval_and_the_warm_up
 def test_a_lone_faulty_island_exits_unless_it_only_warns(tmp_path, method):
     # The run is long enough for five probations to end before the rate has decayed to a harmless one.
     case = Case((times(100, 0.15),), METHODS[method], steps=320)
-    assert run(case, tmp_path / "reject").ends[0].startswith("semi_sync.guard.max_rejections: 5 deltas")
+    assert "semi_sync.guard.max_rejections: 5 deltas" in run(case, tmp_path / "reject").ends[0]
     warned, off = (run(case.under({"guard.mode": mode}), tmp_path / mode) for mode in ("warn", "off"))
     assert warned.loss == off.loss and {e["rejected"] for e in warned.of("outlier")} == {False}
 

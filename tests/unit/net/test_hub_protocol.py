@@ -39,7 +39,7 @@ OFFER = {"settled": True, "key": "k", "state": {}, "tensors": ["anchor.0"], "ste
             OFFER | {"receipts": msgspec.json.decode(msgspec.json.encode(RECEIPTS))},
         ),
         (p.Admitted(3, [0]), {"step": 3, "present": [0], "late": False}),
-        (p.Alive(True), {"member": True, "settling": False}),
+        (p.Alive(True), {"member": True, "settling": False, "lr_scales": {}}),
         (p.Pending("merge", [], []), {"status": "open", "phase": "merge", "islands": [], "missing": []}),
         (p.Consumed(4, (0, 1)), {"status": "consumed", "slot": 4, "participants": [0, 1]}),
     ],

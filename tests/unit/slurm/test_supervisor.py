@@ -17,7 +17,14 @@ from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.net.protocol import UNNUMBERED, other_release
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
+from torchtitan_diloco.observe.events import (
+    ALL_REJECTED,
+    AWAITS_CORRECTION,
+    FEWER_NODES,
+    INCARNATION,
+    RESTARTED,
+    Trace,
+)
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED
 from torchtitan_diloco.slurm import nodes
 from torchtitan_diloco.slurm.decide import decide
@@ -114,6 +121,19 @@ def test_an_island_that_ends_by_itself_is_not_restarted(state, phase, last, canc
     answer = Job().end(state, "why", phase).answer
     assert last.items() <= answer.items() and "launch" not in answer
     assert ("cancel_successors" in answer) == cancels
+
+
+def test_a_job_whose_run_needs_a_correction_keeps_the_chain_and_gives_up_its_nodes() -> None:
+    delays = []
+    for start in range(7):
+        job = Job()
+        assert bool(job.environment[AWAITS_CORRECTION]) == bool(start)
+        answer = job.end("resume", "why", ALL_REJECTED, saved=0 if start else 40).answer
+        assert answer.keys().isdisjoint({"give_up", "cancel_successors", "launch", "pause"})
+        delays.append(answer["requeue_job"][1])
+    assert delays == [f"StartTime=now+{minutes}minutes" for minutes in (10, 20, 40, 80, 160, 160, 160)]
+    assert answer["update_successors"][1] == "StartTime=now+1439minutes", "if Slurm refuses the requeue"
+    assert not Job(job="8").environment[AWAITS_CORRECTION], "another job may have other settings"
 
 
 @pytest.mark.parametrize("requeue", ["", "yes"])

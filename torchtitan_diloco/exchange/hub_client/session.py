@@ -70,6 +70,7 @@ class Session:
         rejoins: Counts the attempts to rejoin. The hub may have forgotten what it reported before the latest.
         is_in_outage: Returns whether the hub is away, and ``island.offline_timeout_s`` limits the wait for it.
         found_after_s: ``island.found_after_s``.
+        requested_scales: See ``Transport.requested_scales``.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class Session:
         self.rejoins = 0
         self.is_in_outage: Callable[[], bool] = lambda: False
         self.found_after_s = connection.patience_s
+        self.requested_scales: dict[str, float] | None = None
         self._joining = threading.RLock()
         self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
         self._step = 0
@@ -337,6 +339,7 @@ class Session:
             self._last_in_touch = self._last_response
         self._settling = answer.settling
         self._fastest = answer.fastest or None
+        self.requested_scales = answer.lr_scales
         return answer
 
     @property

@@ -148,6 +148,7 @@ class SpoolLink:
         self._awaited_until = float("-inf")
         self._note_seen = -1
         self._fastest: Pace | None = None
+        self._lr_scales: dict[str, float] | None = None
         self.heard = time.monotonic()
         """When the latest message from the hub arrived, or a large one was on its way."""
         self._beat_body: Any = {"step": 0, "slot": 0, "idle_s": 0.0}
@@ -318,7 +319,7 @@ class SpoolLink:
             if self._stranger:
                 raise RequestError("stranger", self._stranger)
         # The island is a member until a note of the hub says otherwise.
-        return Alive(member=True, fastest=self._fastest or UNSET).to_json()
+        return Alive(member=True, fastest=self._fastest or UNSET, lr_scales=self._lr_scales).to_json()
 
     def _open_requests(self) -> list[Request]:
         return [request for request in self._requests.values() if request.sent and request.answer is None]
@@ -600,6 +601,7 @@ class SpoolLink:
         self._noted_wait = Wait(note.why, awaited=note.holdup)
         self._awaited = note.awaited
         self._fastest = note.fastest
+        self._lr_scales = note.lr_scales
         self._awaited_until = time.monotonic() + AWAITED_S
         if note.stranger and note.noted > self._joined_as:
             self._stranger = note.stranger

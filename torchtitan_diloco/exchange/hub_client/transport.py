@@ -182,6 +182,10 @@ class HubTransport(DecoupledTransport):
         return self._connection.rolled_back
 
     @property
+    def requested_scales(self) -> dict[str, float] | None:
+        return self._session.requested_scales
+
+    @property
     def is_cut_off(self) -> bool:
         return self._session.is_cut_off
 

@@ -14,7 +14,7 @@ from torchtitan_diloco.hub.storage.store import Store
 from torchtitan_diloco.net.amendments import CHOICES, Entry, require_method
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer.amendment_requests import changes_of, describe
-from torchtitan_diloco.outer.amendments import AMENDABLE, WEIGHTS, Amendment, Changes
+from torchtitan_diloco.outer.amendments import AMENDABLE, LR_SCALE, WEIGHTS, Amendment, Changes
 from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.slots import SlotClock
 
@@ -42,6 +42,11 @@ class AmendmentQueue:
     def pending(self, agreed: Sequence[Amendment]) -> list[Entry]:
         adopted = {each.id for each in agreed}
         return [each for each in self._entries if each.status == "pending" and each.id not in adopted]
+
+    def latest_scale(self, agreed: Sequence[Amendment]) -> dict[str, float]:
+        """Return the latest pending ``--lr-scale`` by its id, which a rejected island takes without a slot."""
+        scaling = [each for each in self.pending(agreed) if LR_SCALE in each.changes]
+        return {each.id: each.changes[LR_SCALE] for each in scaling[-1:]}
 
     def listing(self, agreed: Sequence[Amendment]) -> list[Entry]:
         """Return all requests, and the adopted ones of the sites."""

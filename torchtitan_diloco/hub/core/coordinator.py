@@ -209,7 +209,8 @@ class Hub:
             self._prune()
         keeps_pace = step_s > 0 and self.rounds is None
         fastest = self.membership.fastest_other(member) if keeps_pace else None
-        return Alive(entry.phase is Phase.MEMBER, self.is_recovering, fastest or UNSET).to_json()
+        scales = self.run.requests.latest_scale(self.run.amendments)
+        return Alive(entry.phase is Phase.MEMBER, self.is_recovering, fastest or UNSET, scales).to_json()
 
     def leave(self, member: Member, reason: str) -> None:
         """Remove an island, so that slots no longer wait for it. Raises RequestError."""

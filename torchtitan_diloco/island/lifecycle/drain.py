@@ -27,7 +27,7 @@ Phase = Literal[
     "checkpoint write",
 ]
 """The island's activity when a drain is requested: the `phase` field of the `drain` event."""
-UnmergedPhase = Literal["unmerged", "never merged"]
+UnmergedPhase = Literal["unmerged", "never merged", "all_rejected"]
 """Takes the place of the phase if the island leaves because its work is not merged."""
 
 

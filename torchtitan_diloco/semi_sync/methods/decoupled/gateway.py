@@ -28,6 +28,7 @@ from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.budget import MergedTokens
+from torchtitan_diloco.semi_sync.corrections import lower_scale
 from torchtitan_diloco.semi_sync.guard import round_fields
 from torchtitan_diloco.semi_sync.methods.decoupled.moment_forecast import MomentForecast
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedDelta
@@ -336,6 +337,12 @@ class Gateway:
 
     def amendments_for(self, slot: int) -> dict[str, Changes]:
         return self.loop.live_config.wanted(slot, self.loop.clock, self.loop.data.sources())
+
+    def find_correction(self, than: float) -> float:
+        """Call ``corrections.lower_scale``, and record a result on the tape."""
+        if scale := lower_scale(self.loop, than):
+            self.tape.write("correct", self._step, lr_scale=scale)
+        return scale
 
     def _staleness(self, index: int) -> int:
         return self.outer.states[index].version - self._bases[index]

@@ -185,6 +185,9 @@ class Decoupled(DecoupledState):
             self._forget_unsent(index)
         self.count_lost("rejected", rebased)
 
+    def find_correction(self, than: float) -> float:
+        return self.gateway.find_correction(than) if self.gateway else super().find_correction(than)
+
     def keep_alive(self) -> None:
         if self.gateway:
             self.gateway.keep_alive()

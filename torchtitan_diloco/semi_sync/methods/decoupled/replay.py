@@ -78,6 +78,9 @@ class ReplayGateway(Gateway):
         )
         return dict(sent["asked"]) | dict(next(consumers, {}).get("asked", {}))
 
+    def find_correction(self, than: float) -> float:
+        return next((line["lr_scale"] for line in self._recorded("correct")), 0.0)
+
     def record(self, replayed: Replayed, step: int) -> None:
         slot = replayed.outcome.slot
         digest = replayed.after.states[self.loop.clock.fragment_of(slot)].digest

@@ -1,0 +1,142 @@
+"""A learning rate that the guard rejects on every island, and `amend --lr-scale` as the way out."""
+
+from functools import partial
+
+import pytest
+
+from harness.events import events
+from harness.guarded_runs import METHODS, Case, GuardedSite, Learner, times
+from harness.settings import semi_sync_config
+from harness.sites import virtual_network
+from tests.helpers import event_schema
+from torchtitan_diloco.config.schema.diloco import IslandConfig
+from torchtitan_diloco.net.amendments import Entry
+from torchtitan_diloco.observe.events import ALL_REJECTED, AWAITS_CORRECTION
+from torchtitan_diloco.observe.requests import ask
+from torchtitan_diloco.outer.amendments import LR_SCALE
+
+STEPS = 400
+DEFAULTS = ("streaming, defaults", "decoupled, defaults")
+HEALTHY = (times(1),) * 2
+slow = partial(pytest.param, marks=pytest.mark.slow)
+
+
+class Sensitive(Learner):
+    """This small model survives ten times its rate, so the scale counts twice."""
+
+    def begin(self, method, setup):
+        super().begin(method, setup)
+        self._lr_scale = lambda: method.lr_scale() ** 2
+
+
+class Run:
+    """Two islands whose rate is healthy until it is amended to ten times as much."""
+
+    def __init__(self, network, folder, method, islands=HEALTHY):
+        self.network, self.folder = network, folder
+        config = semi_sync_config({"sync_every": 10, "num_islands": len(islands), **METHODS[method]})
+        case = Case(islands, steps=STEPS, decays=False)
+        self.sites = [
+            GuardedSite(
+                network, config, STEPS, IslandConfig(id=i), Sensitive(case, i, config.sync_every), folder, 1.0
+            )
+            for i in range(len(islands))
+        ]
+
+    def amend(self, scale, where):
+        name = f"{self.network.clock.now:012.3f}"
+        if where == "hub":
+            self.network.hub.request_amendment(Entry(name, {LR_SCALE: scale}))
+        else:
+            ask(self.folder / f"island-{where}", name, {LR_SCALE: scale})
+
+    def jobs(self, *islands, seconds=1e9):
+        ends = {}
+        for island in islands:
+            self.network.clock.spawn(lambda i=island: ends.update({i: self.sites[i].run_job(seconds)}))
+        self.network.clock.run(self.network.clock.now + 100 * STEPS, lambda: len(ends) == len(islands))
+        return [ends[island] for island in islands]
+
+    def of(self, island, *kinds):
+        return events(self.folder / f"island-{island}", *kinds)
+
+    def scales(self):
+        return [each.changes[LR_SCALE][1] for each in self.network.hub.run.amendments]
+
+
+@pytest.fixture
+def run_of(tmp_path):
+    with virtual_network() as network:
+        yield partial(Run, network, tmp_path)
+
+
+def mistype(run):
+    run.network.clock.at(100, partial(run.amend, 10.0, "hub"))
+
+
+@pytest.mark.parametrize("method", [slow(DEFAULTS[0]), DEFAULTS[1]])
+@pytest.mark.parametrize("where", ["hub", slow(1)])
+def test_a_correction_reaches_islands_that_are_all_on_probation(run_of, method, where):
+    run = run_of(method)
+    mistype(run)
+    rejected = lambda: all(len(run.of(island, "outlier")) >= 2 for island in (0, 1))
+
+    def correct():
+        while not rejected():
+            run.network.clock.sleep(5)
+        run.amend(1.0, where)
+
+    run.network.clock.spawn(correct)
+    assert run.jobs(0, 1) == ["done"] * 2
+    assert run.scales() == [10.0, 1.0]
+    for island in (0, 1):
+        assert run.of(island, "outlier")[-1]["step"] < 250
+        assert any(island in event["participants"] for event in run.of(island, "round")[-8:])
+
+
+@pytest.mark.parametrize("method", [DEFAULTS[0], slow(DEFAULTS[1])])
+@pytest.mark.parametrize("where", [slow("hub"), 1])
+def test_jobs_wait_for_one_correction_without_training(run_of, monkeypatch, method, where):
+    run = run_of(method)
+    mistype(run)
+    for island, end in enumerate(run.jobs(0, 1)):
+        assert "likely cause is `amend --lr-scale 10`" in end and "amend RUN --lr-scale 1`" in end
+        assert run.sites[island].method.setup.drain.phase == ALL_REJECTED
+        assert run.of(island, "alert")[-1]["kind"] == ALL_REJECTED
+        assert event_schema.problems(run.of(island, "alert", "outlier")) == []
+
+    monkeypatch.setenv(AWAITS_CORRECTION, "yes")
+    trained = [site.trained for site in run.sites]
+    assert all("the run has not changed" in end for end in run.jobs(0, 1))
+    assert [site.trained for site in run.sites] == trained
+
+    # The sites never run at the same time again.
+    run.amend(1.0, where)
+    rejections = [len(run.of(island, "outlier")) for island in (0, 1)]
+    assert run.jobs(1, seconds=80) == ["walltime"]
+    assert run.scales() == [10.0, 1.0]
+    assert run.jobs(0) == ["done"]
+    assert [len(run.of(island, "outlier")) for island in (0, 1)] == rejections
+    assert 0 in run.of(0, "round")[-1]["participants"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", DEFAULTS)
+def test_a_lower_scale_cures_the_files_own_rate(run_of, method):
+    run = run_of(method, (times(100, 0.2),))
+    (end,) = run.jobs(0)
+    assert "too high an optimizer.lr" in end
+    run.amend(0.1, 0)
+    assert run.jobs(0) == ["done"] and run.scales() == [0.1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", DEFAULTS)
+def test_an_island_that_stopped_alone_ends_once_the_others_are_merged_without_it(run_of, monkeypatch, method):
+    run = run_of(method, (times(1), times(100, 0.2)))
+    assert run.jobs(0, 1, seconds=60) == ["walltime"] * 2
+    assert "likely cause" in run.jobs(1)[0]
+    monkeypatch.setenv(AWAITS_CORRECTION, "yes")
+    assert run.jobs(0, seconds=60) == ["walltime"]
+    healthy, faulty = run.jobs(0, 1)
+    assert healthy == "done" and faulty.startswith("semi_sync.guard.max_rejections")

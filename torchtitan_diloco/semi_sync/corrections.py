@@ -1,0 +1,125 @@
+"""What a rejected island does if the cause may be the run's learning rate, and not a fault of its own.
+
+Only a committed slot adopts an amendment, and no slot commits while the guard rejects every island. A rejected island
+therefore takes a lower ``amend --lr-scale`` at once. The slot that merges its next delta then adopts the request.
+"""
+
+import logging
+import math
+import os
+from collections.abc import Callable
+
+from torchtitan_diloco.observe.events import ALL_REJECTED, AWAITS_CORRECTION
+from torchtitan_diloco.observe.requests import asked
+from torchtitan_diloco.outer.amendments import AMENDABLE, LR_SCALE
+from torchtitan_diloco.outer.settings_in_effect import settings_in_effect, with_pending
+from torchtitan_diloco.runtime import time
+from torchtitan_diloco.semi_sync.loop_state import LoopState
+from torchtitan_diloco.semi_sync.resets import Resets
+from torchtitan_diloco.semi_sync.session import POLL_S
+
+logger = logging.getLogger(__name__)
+
+
+def lower_scale(loop: LoopState, than: float) -> float:
+    """Return the latest ``--lr-scale`` that this site or the hub has received if it is lower, or else 0. Gateway only."""
+    folder = loop.setup.trace.folder
+    transport = loop.session_calls.session.transport
+    at_hub = (transport and transport.requested_scales) or {}
+    pending = {name: {LR_SCALE: scale} for name, scale in at_hub.items()} | (asked(folder) if folder else {})
+    usable = {name: each for name, each in pending.items() if AMENDABLE[LR_SCALE](each.get(LR_SCALE))}
+    scale: float = settings_in_effect({}, with_pending(loop.live_config.agreed, usable))[LR_SCALE]
+    return scale if scale < than else 0.0
+
+
+class Corrections:
+    """Lowers a rejected island's learning rate, and decides how the island leaves after too many rejections.
+
+    The training threads of all ranks make each call together.
+
+    Args:
+        find: Has the result of ``lower_scale`` for a limit. It is called on the gateway.
+    """
+
+    def __init__(self, loop: LoopState, resets: Resets, find: Callable[[float], float]) -> None:
+        self._loop = loop
+        self._resets = resets
+        self._find = find
+        self._first_scale = math.inf  # when this job joined
+        self._standing = 0  # the run's at the previous rejection, or when this job joined
+
+    def after_join(self) -> None:
+        """Take a correction that has come while the island was away. Without any news, a requeued job stops again."""
+        loop = self._loop
+        calls = loop.session_calls
+        is_requeued = bool(os.environ.get(AWAITS_CORRECTION))
+        if is_requeued:
+            calls.wait(self._poll_hub)
+        self._first_scale = loop.lr_scale()
+        self._standing = calls.ask(lambda session: session.state.standing)
+        self.after_check()
+        is_still_rejected = is_requeued and loop.rejected_scale
+        if is_still_rejected and self._standing <= calls.ask(lambda session: session.restored_standing):
+            self._stop("the run has not changed since the guard stopped this island")
+
+    def _poll_hub(self) -> bool | None:
+        """Return None until the hub has listed its requests. Gateway only."""
+        transport = self._loop.session_calls.session.transport
+        if transport and transport.requested_scales is None and not self._loop.setup.drain.is_set():
+            time.sleep(POLL_S)
+            return None
+        return True
+
+    def after_check(self) -> None:
+        """Follow the guard's verdict. A probation begins again after a correction, since its steps had the old rate."""
+        loop = self._loop
+        if loop.loss_guard.verdict.action == "send":
+            loop.rejected_scale = 0.0
+        if self._take_correction():
+            self._resets.after_rejection()
+            loop.data.discard(loop.outer)
+
+    def after_rejection(self, may_exit: bool) -> None:
+        """Call once the island is reset. Raises Rejected if that has happened too often while the others were merged."""
+        loop = self._loop
+        loop.rejected_scale = max(loop.rejected_scale, loop.lr_scale())
+        self._take_correction()
+        before = self._standing
+        self._standing = loop.session_calls.ask(lambda session: session.state.standing)
+        if not (may_exit and (error := loop.session_calls.ask(lambda session: session.guard.error()))):
+            return
+        # After a raise of the rate, the other islands may only take longer to fail.
+        if self._standing == before or loop.lr_scale() > self._first_scale:
+            self._stop(loop.session_calls.ask(lambda session: session.guard.describe_rejections()))
+            return
+        loop.data.record_guard_exit()
+        raise error
+
+    def _take_correction(self) -> bool:
+        """Use the requested scale until the run's is as low. Return whether it is below the one that was rejected."""
+        loop = self._loop
+        if not (loop.rejected_scale or loop.corrected_scale):
+            return False
+        limit = max(loop.rejected_scale, loop.adopted_scale())
+        loop.corrected_scale = loop.session_calls.ask(lambda _: self._find(limit))
+        if not 0 < loop.corrected_scale < loop.rejected_scale:
+            return False
+        logger.info("the rejected island takes `amend --lr-scale %g` at once", loop.corrected_scale)
+        loop.rejected_scale = 0.0
+        if loop.session:
+            loop.session.guard.forget_rejections()
+        return True
+
+    def _stop(self, finding: str) -> None:
+        """Save and leave, so that the job gives up its nodes and keeps its chain."""
+        loop = self._loop
+        scale = loop.lr_scale()
+        suspect = f"`amend --lr-scale {scale:g}`" if scale > 1 else "too high an optimizer.lr"
+        advised = 1.0 if scale > 1 else scale / 2
+        message = (
+            f"the guard rejects its progress, and the likely cause is {suspect}. To go on, run "
+            f"`torchtitan-diloco amend RUN --lr-scale {advised:g}` once, for the hub or at any site, or correct the "
+            f"cause and start the island again ({finding})"
+        )
+        loop.setup.trace.alert(ALL_REJECTED, message)
+        loop.setup.drain.request(message, ALL_REJECTED)
