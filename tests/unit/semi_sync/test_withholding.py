@@ -152,28 +152,46 @@ def test_the_warm_up_after_a_rejection_at_a_stop_is_left_to_the_next_job(fleet_o
     assert site.method.rewarm.state() == {"rewarm": [(site.trained - before) // TOKENS, 20]}
 
 
-@pytest.mark.parametrize("method, fragments", [("diloco", 1), ("diloco", 2), ("decoupled", 2)])
+def lost_ranges(folder):
+    """Return what the audit misses of island 0's stream."""
+    report = audit_run([folder])
+    assert report.problems == []
+    return [each for row in report.epochs for each in row.ranges if each.stream == "toy/0"]
+
+
+@pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("save_every", [16, 1000])
 def test_a_restart_rereads_rejected_samples_from_the_checkpoint_or_earlier(
-    fleet_of, tmp_path, method, fragments, save_every
+    fleet_of, tmp_path, method, save_every
 ):
-    def lost():
-        report = audit_run([tmp_path])
-        assert report.problems == []
-        return [each for row in report.epochs for each in row.ranges]
-
-    learner = Scripted(0, range(17, 200), fragments=fragments)
-    fleet = fleet_of(method, [learner], 120, fragments=fragments, overlap=0)
+    fleet = fleet_of(method, [Scripted(0, range(17, 200)), Scripted(1)], 300, overlap=0)
     site = fleet.sites[0] = GuardedSite(**vars(fleet.sites[0]) | {"save_every": save_every})
-    assert fleet.run(lambda: site.run_job(16.5)) == ["walltime"]
-    (end,) = fleet.run()
+    peer = fleet.sites[1]
+    assert fleet.run(lambda: site.run_job(16.5), lambda: peer.run_job(16.5)) == ["walltime"] * 2
+    end, _ = fleet.run(site.run_job, lambda: peer.run_job(140))
     assert "None of them was merged. Check the island's learning rate first" in end
-    assert lost() and all("exited after the guard rejected its progress" in each.cause for each in lost())
+    lost = lost_ranges(tmp_path)
+    assert lost and all("exited after the guard rejected its progress" in each.cause for each in lost)
     site.learner.high, saved = (), site.learner.positions()["toy/0"]
-    assert fleet.run() == ["done"]
-    assert all("the guard" in each.cause for each in lost())
+    assert fleet.run() == ["done"] * 2
+    lost = lost_ranges(tmp_path)
+    assert all("the guard" in each.cause for each in lost)
     # The run may end before it has read all of them again.
-    assert not all(any(each.begin <= at < each.end for each in lost()) for at in range(16, saved + 1))
+    assert not all(any(each.begin <= at < each.end for each in lost) for at in range(16, saved + 1))
+
+
+@pytest.mark.parametrize("method, fragments", [("diloco", 1), ("diloco", 2), ("decoupled", 2)])
+def test_a_lone_rejected_island_saves_and_the_audit_names_the_guard(fleet_of, tmp_path, method, fragments):
+    learner = Scripted(0, range(17, 200), fragments=fragments)
+    fleet = fleet_of(method, [learner], 200, fragments=fragments, overlap=0)
+    (site,) = fleet.sites
+    (end,) = fleet.run()
+    assert "5 deltas of this island were rejected" in end and site.checkpoint_step == site.step > 100
+    site.learner.high = ()
+    assert fleet.run() == ["done"]
+    lost = lost_ranges(tmp_path)
+    assert all("the guard" in each.cause for each in lost)
+    assert bool(lost) == (method == "diloco"), "a decoupled island reads the rejected samples again"
 
 
 @pytest.mark.parametrize("method", METHODS)
