@@ -162,7 +162,7 @@ class Learner:
 
     def begin(self, method: SemiSync, setup: Setup) -> None:
         """Start a job."""
-        self._global_model = lambda: global_model(method, setup)
+        self._global_model = lambda reach=0.0: global_model(method, setup, reach)
         self._lr_scale = lambda: method.lr_scale()
         self._drain = lambda: setup.drain.request("it leaves")
         self._steps.clear()
@@ -181,6 +181,14 @@ class Learner:
         with self._global_model():
             anchors = [self._loss(tokens).item() for tokens in batches]
         return own, anchors
+
+    @torch.no_grad()
+    def along_delta(self, steps: int, reach: float) -> list[float]:
+        batches = [*self._batches][-steps:]
+        if self.island.pass_s:
+            self.sleep(len(batches) * self.island.pass_s)
+        with self._global_model(reach):
+            return [self._loss(tokens).item() for tokens in batches]
 
     def global_weights(self) -> dict[str, torch.Tensor]:
         with self._global_model():

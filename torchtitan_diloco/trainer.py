@@ -487,9 +487,9 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.metrics_processor.roll_back(step)
         self.ntokens_seen = self.ntokens_seen * step // max(1, self.step)
 
-    def _global_model(self, setup: semi_sync.Setup) -> AbstractContextManager[None]:
+    def _global_model(self, setup: semi_sync.Setup, reach: float = 0.0) -> AbstractContextManager[None]:
         self.checkpointer.maybe_wait_for_staging()  # an asynchronous save may still be reading the local parameters
-        return global_model(self.method, setup)
+        return global_model(self.method, setup, reach)
 
     def _heartbeat(self) -> None:
         """Show the island's watchdog and the hub that the loop is making progress between two steps."""

@@ -74,10 +74,16 @@ class Learner:
         assert self.site is not None
         batches = list(self._latest)[-steps:]
         own = [self._step(self.weights, batch)[1].item() for batch in batches]
-        with global_model(self.site.method, self.site.method.setup):
-            anchors = [self._step(self.weights, batch)[1].item() for batch in batches]
-        self.site.network.clock.sleep(2 * len(batches) * self.site.step_s)
-        return own, anchors
+        self.site.network.clock.sleep(len(batches) * self.site.step_s)
+        return own, self.along_delta(steps, 0.0)
+
+    def along_delta(self, steps: int, reach: float) -> list[float]:
+        assert self.site is not None
+        batches = list(self._latest)[-steps:]
+        with global_model(self.site.method, self.site.method.setup, reach):
+            losses = [self._step(self.weights, batch)[1].item() for batch in batches]
+        self.site.network.clock.sleep(len(batches) * self.site.step_s)
+        return losses
 
 
 def _optimizers(

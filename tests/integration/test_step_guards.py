@@ -162,18 +162,23 @@ def test_a_comparison_signals_progress_between_its_passes(tmp_path: Path) -> Non
     assert event_schema.problems([comparison]) == [] and comparison["seconds"] > 0
 
 
-def with_jump(folder: Path, corpus: Path, lr: float, jump: int) -> list[int]:
-    """Train with 100 times ``lr`` from step ``jump`` on. Return the steps of the merged deltas."""
-    options = {
+def on_corpus(corpus: Path) -> dict[str, Any]:
+    return {
+        "vocab": 2048,
+        "seq_len": 64,
         "dataloader": CorpusDataLoader.Config(sources=[DataSource(path=str(corpus))]),
         "tokenizer": HuggingFaceTokenizer.Config(),
         "hf_assets_path": str(resolve("bundled:bpe2048")),
         "lr_scheduler.min_lr_factor": 1.0,
     }
+
+
+def with_jump(folder: Path, corpus: Path, lr: float, jump: int) -> list[int]:
+    """Train with 100 times ``lr`` from step ``jump`` on. Return the steps of the merged deltas."""
     with mock.patch.object(
         DiLoCo, "lr_scale", lambda self: 100.0 if self.setup.trace.step >= jump - 1 else 1.0
     ):
-        train(folder, jump + 8, lr=lr, interval=1000, vocab=2048, seq_len=64, dim=32, batch=2, **options)
+        train(folder, jump + 8, lr=lr, interval=1000, dim=32, batch=2, **on_corpus(corpus))
     return [event["local_steps"] for event in events(folder, "round") if event["committed"]]
 
 
@@ -186,6 +191,24 @@ def test_a_slot_waits_for_the_damage_of_its_last_step(tmp_path: Path, corpus: Pa
 def test_a_healthy_jump_of_the_rate_loses_no_step(tmp_path: Path, corpus: Path) -> None:
     assert with_jump(tmp_path, corpus, 2e-5, jump=8) == [4, 6, 2, 4] and events(tmp_path, "outlier") == []
     assert events(tmp_path, "account")[-1]["counts"]["lost"] == {}
+
+
+@pytest.mark.parametrize("fragments, every, batch", [(1, 20, 8), (2, 10, 1)])
+def test_a_young_model_is_safe_from_a_job_at_100_times_the_rate(tmp_path, corpus, fragments, every, batch):
+    """The island's own loss is below the young anchors', but one outer step would raise theirs from 8 to over 10."""
+    step = DiLoCoTrainer.train_step
+
+    def stopping(self: DiLoCoTrainer, batches: Any) -> None:
+        step(self, batches)
+        if self.step in (20, 85):
+            self.drain.request("walltime")
+
+    for lr in (1e-3, 1e-1):
+        options = on_corpus(corpus) | {"semi_sync.sync_every": every, "semi_sync.fragments": fragments}
+        with mock.patch.object(DiLoCoTrainer, "train_step", stopping):
+            train(tmp_path, 400, lr=lr, interval=1000, dim=64, batch=batch, **options)
+    assert [event["step"] for event in events(tmp_path, "round") if event["committed"]][-1] == 20
+    assert "outer steps could raise" in events(tmp_path, "outlier")[0]["message"]
 
 
 def waiting_over_gloo(**case: Any) -> dict[str, Any]:

@@ -40,6 +40,10 @@ class Losses(Protocol):
         """Return the losses on the latest steps' batches with the present weights, and with the global parameters."""
         ...
 
+    def along_delta(self, steps: int, reach: float) -> list[float]:
+        """Return those losses with the global parameters, moved ``reach`` times the way to the present weights."""
+        ...
+
 
 @dataclass(slots=True)
 class Setup:

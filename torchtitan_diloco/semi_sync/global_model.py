@@ -8,10 +8,11 @@ from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 
 
 @contextmanager
-def global_model(method: SemiSync, setup: Setup) -> Iterator[None]:
+def global_model(method: SemiSync, setup: Setup, reach: float = 0.0) -> Iterator[None]:
     """Hold the global parameters inside the context, and restore the local ones exactly on exit. Call on all ranks.
 
     Each rank keeps its own shards in host memory meanwhile, so neither the GPUs nor the gateway hold a second model.
+    With ``reach``, the parameters move that many times the way from the global to the local ones.
     """
     assert setup.replica is not None
     fragments = method.global_parameters()
@@ -23,6 +24,9 @@ def global_model(method: SemiSync, setup: Setup) -> Iterator[None]:
         with setup.replica.masters.left_alone():
             for fragment, values in fragments:
                 load(fragment, values)
+        for shard, local in zip(shards, saved, strict=True):
+            if reach and shard.is_floating_point():
+                shard.lerp_(local.to(shard.device), reach)
         # Wait for the scatter here, since model collectives have a short timeout.
         setup.group.any(flag=False)
         yield

@@ -8,7 +8,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from enum import StrEnum
 from statistics import fmean, median, median_low
 from typing import Any, Literal, NamedTuple
@@ -18,6 +18,7 @@ import numpy as np
 from torchtitan_diloco.outer.outliers import MIN_HISTORY
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Losses, Setup
+from torchtitan_diloco.semi_sync.rate_trial import RATE_JUMP, REACH, RateTrial
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 
 logger = logging.getLogger(__name__)
@@ -34,8 +35,6 @@ NOISE_STEPS = 128
 """The steps from which the noise of the training loss is estimated."""
 SUSPICIOUS = {1: 10.0, 4: 3.0, LEVEL_STEPS: 1.0}
 """By number of steps, the multiple of the noise by which their median must exceed the usual loss to start a comparison."""
-RATE_JUMP = 16.0
-"""After the learning rate jumps by this factor, a send waits for the training losses that show the effect."""
 PROBATION_SHARE = 0.5
 """The share of ``loss_rise`` that a rejected island may add to its usual rise, unless ``miss_slot`` excuses it."""
 RELAPSE = 2.0
@@ -192,6 +191,8 @@ class LossGuard:
         self._has_blown_up = False  # in this probation; see ``BLOW_UP``
         self._is_outdated = False  # see ``outdate``
         self._fresh_steps = 0  # trained since the losses were last outdated
+        self._trial = RateTrial()
+        self._compared = 0  # the steps whose batches the latest comparison has used
         self._reported = Stage.HEALTHY
         self.is_postponed = False
         """Whether a comparison awaits the next step, because the training losses are outdated."""
@@ -268,7 +269,9 @@ class LossGuard:
         self._is_outdated = False
         is_warming_up = step <= MIN_HISTORY * interval
         tests_rate = self._stage is Stage.PROBATION and self._suspects_rate
-        for loss, rate in steps:
+        may_begin_trial = self._stage is Stage.UNTESTED and not self._trial.steps_left
+        for number, (loss, rate) in enumerate(steps, step - len(steps) + 1):
+            self._trial.add(number, rate, interval)
             self._unsent.append(loss)
             self._level.add(loss)
             self._has_blown_up |= tests_rate and self._level.has_risen(BLOW_UP * self._margin)
@@ -279,6 +282,9 @@ class LossGuard:
         if has_jumped and self._stage in (Stage.HEALTHY, Stage.UNTESTED):
             self._stage = Stage.UNTESTED
             self._left = Countdown(1)
+        # The first few steps of a job at a ruinous rate pass the trial, although a single fragment of them does harm.
+        if may_begin_trial and self._trial.steps_left and (left := DEFAULT_STEPS - len(steps)) > 0:
+            self._left = Countdown(left, left, COMPARED_STEPS)
 
     def _is_faster(self) -> bool:
         """Return whether the learning rate has more than doubled since a comparison tested it, or none has."""
@@ -292,7 +298,8 @@ class LossGuard:
             return True
         if self._left.steps:
             return self._stage is Stage.WAITING and self._level.has_recovered()
-        return self._stage is not Stage.HEALTHY or self._is_faster() or self._level.has_risen(self._margin)
+        is_untested = self._is_faster() or self._trial.doubts(self._rates[-1])
+        return self._stage is not Stage.HEALTHY or is_untested or self._level.has_risen(self._margin)
 
     def _judge(self, interval: int, can_wait: bool) -> Verdict:
         """Compare, and move to the next stage."""
@@ -306,6 +313,8 @@ class LossGuard:
             self._excess = 0.0
         allowed = -math.inf if self._has_blown_up else self._allowed_rise() - self._excess
         stage = transition(self._stage, self._left.steps, rise, allowed, can_wait=can_wait)
+        if overshoot := self._overshoot(rise, anchors) if stage is Stage.HEALTHY else 0.0:
+            stage = Stage.REJECTED
         self._add_evidence(rise, stage)
         if self._stage is not Stage.PROBATION:
             # After a short warm-up, the new optimizer state alone can blow up a healthy island's loss.
@@ -315,7 +324,7 @@ class LossGuard:
         self._vouch(rise, interval)
         if stage is Stage.REJECTED:
             self._has_relapsed |= self._stage is Stage.PROBATION and rise > RELAPSE * self._margin
-            return self._reject(rise, anchors)
+            return self._reject(rise, anchors, overshoot)
         if stage is Stage.HEALTHY:
             self._left = Countdown()
             self._has_relapsed = False
@@ -339,6 +348,7 @@ class LossGuard:
             losses = losses[-self._fresh_steps :]
         elif self._stage is not Stage.WAITING:  # the present weights alone cannot refute a known rise
             losses = [math.nan] * len(losses)
+        self._compared = len(losses)
         present, anchors = np.array(self._setup.group.broadcast(self._losses.compare(len(losses))))
         usable = np.isfinite(anchors)  # a batch on which the anchors fail too says nothing about the weights
         if not usable.any():
@@ -353,6 +363,16 @@ class LossGuard:
             usual = rise  # nothing ends this rise, so it would start a comparison before every send
         self._level.reset(level + usual)
         return rise, level
+
+    def _overshoot(self, rise: float, anchors: float) -> float:
+        """During a ``RateTrial``, return by how much the loss beyond the delta exceeds the anchors'; 0 if that is harmless."""
+        if not self._trial.doubts(self._rates[-1]) or self._setup.config.traits.plain_average:
+            return 0.0
+        beyond = self._setup.group.broadcast(self._losses.along_delta(self._compared, REACH))
+        overshoot = fmean(beyond) - anchors
+        # A rise that the guard allows grows with the square of the distance.
+        allowed = REACH**2 * max(0.0, rise) + RELAPSE * self._margin
+        return overshoot if allowed < overshoot < math.inf else 0.0  # a buffer may have left its valid range
 
     def _add_evidence(self, rise: float, stage: Stage) -> None:
         """Sum by how much the probations of a suspect learning rate exceed their limit, as a CUSUM test does.
@@ -379,7 +399,7 @@ class LossGuard:
             self._vouched_steps = (MIN_HISTORY + 1) * interval
         self._tested_rate = self._rates[-1]
 
-    def _reject(self, rise: float, anchors: float) -> Verdict:
+    def _reject(self, rise: float, anchors: float, overshoot: float) -> Verdict:
         was_sending = self.verdict.action == "send"
         self._stage = Stage.HEALTHY  # until the caller begins a probation
         self._left = Countdown()
@@ -387,6 +407,8 @@ class LossGuard:
         if self._has_blown_up:
             why = "its loss has blown up again at this learning rate"
             self._has_blown_up = False
+        elif overshoot:
+            why = f"at this learning rate, outer steps could raise the global model's loss by {overshoot:.3g}"
         elif self._excess and rise <= self._allowed_rise():
             why = "its loss has been above the global model's in its earlier probations at this learning rate"
         if rise == math.inf:
@@ -431,7 +453,9 @@ class LossGuard:
         The guard must be active.
         """
         self.restart()
-        self._put_on_probation(max(interval, self._setup.rollback_rewarm_steps))
+        steps = max(interval, self._setup.rollback_rewarm_steps)
+        self._put_on_probation(steps)
+        self._trial.repeat(interval, steps)
         self._report_stage()
 
     def _put_on_probation(self, steps: int) -> None:
@@ -456,6 +480,7 @@ class LossGuard:
             "suspects_rate": self._suspects_rate,
             "blown_up": self._has_blown_up,
             "excess": [self._excess, self._excess_rate],
+            "trial": astuple(self._trial),
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -468,6 +493,7 @@ class LossGuard:
         self._usual_rise = float(state.get("usual_rise", 0.0))
         self._rates.append(float(state["lr"]))
         self._tested_rate = self._rates[-1]
+        self._trial = RateTrial(*state.get("trial", ()))
         if steps and state.get("rejected", True):
             self._put_on_probation(steps)
             self._suspects_rate = bool(state.get("suspects_rate"))

@@ -31,17 +31,17 @@ def island_sum(trainer: Trainer, shares: torch.Tensor) -> torch.Tensor:
 
 
 class StepLosses:
-    """Implements ``semi_sync.base.Losses``. Only ``take`` and ``compare`` wait for the device.
+    """Implements ``semi_sync.base.Losses``. ``add`` does not wait for the device.
 
     Args:
-        global_model: Loads the global parameters for the duration of a context.
+        global_model: Loads the global parameters for the duration of a context. It takes the ``reach``.
         heartbeat: Called around each pass of a comparison, so that no watchdog takes the comparison for a stall.
     """
 
     def __init__(
         self,
         trainer: Trainer,
-        global_model: Callable[[], AbstractContextManager[None]],
+        global_model: Callable[[float], AbstractContextManager[None]],
         heartbeat: Callable[[], None],
     ) -> None:
         self._trainer = trainer
@@ -64,11 +64,11 @@ class StepLosses:
         return list(zip(values, map(float, rates), strict=True))
 
     def compare(self, steps: int) -> tuple[list[float], list[float]]:
-        batches = list(self._batches)[-steps:]
-        own = self._evaluate(batches)
-        with self._global_model():
-            anchors = self._evaluate(batches)
-        return own, anchors
+        return self._evaluate(list(self._batches)[-steps:]), self.along_delta(steps, 0.0)
+
+    def along_delta(self, steps: int, reach: float) -> list[float]:
+        with self._global_model(reach):
+            return self._evaluate(list(self._batches)[-steps:])
 
     def _evaluate(self, steps: Sequence[Sequence[Batch]]) -> list[float]:
         """Repeat the training passes, which suit every parallelism and need no new compilation or pipeline schedule."""

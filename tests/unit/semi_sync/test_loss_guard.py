@@ -11,6 +11,7 @@ import torch
 from harness import loss_replay
 from tests.helpers import event_schema
 from tests.helpers.gossip import Recorder
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.semi_sync.loss_guard import WAIT_STEPS, LossGuard, Verdict
@@ -24,9 +25,10 @@ class Scripted:
 
     def __init__(self, state=None, interval=H, rewarm=0, **settings):
         self.weight = torch.zeros(1)
+        self.beyond = None  # the loss past the present weights, if it differs from theirs
         self.trace = Recorder()
         setup = SimpleNamespace(
-            config=SimpleNamespace(guard=GuardConfig(**settings)),
+            config=SemiSyncConfig(guard=GuardConfig(**settings)),
             group=IslandGroup(),
             losses=self,
             judges_loss=True,
@@ -57,6 +59,9 @@ class Scripted:
 
     def compare(self, steps):
         return [[loss] * steps for loss in self.answer]
+
+    def along_delta(self, steps, reach):
+        return [self.beyond or self.answer[0]] * steps
 
     @property
     def comparisons(self):
@@ -391,3 +396,38 @@ def test_the_evidence_against_a_rate_does_not_count_against_a_corrected_one():
     island = with_suspect_rate()
     probations(island, [0.9, 0.9], rate=100.0)
     assert probations(island.resumed(), [0.08], rate=1.0) == ["send"]
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_a_rate_far_above_the_islands_highest_is_tested_beyond_its_weights_for_four_intervals(resumes):
+    island = Scripted().resumed()
+    assert probations(island, [-1.0] * 3, rate=100.0) == ["send"] * 3
+    island = island.resumed() if resumes else island
+    island.beyond = 3.7
+    verdict = island.train([2.0] * H, rate=100.0)
+    assert verdict.is_rejected and "outer steps could raise" in verdict.outlier
+    island.beyond = None
+    assert probations(island, [-1.0] * 4, rate=100.0) == ["send"] * 4
+    island.beyond = 3.7
+    assert probations(island, [-1.0], rate=100.0) == ["send"], "the rate has passed its trial"
+
+
+def test_a_return_to_an_earlier_rate_is_no_trial():
+    island = Scripted()
+    probations(island, [0.0], rate=0.001)
+    island = island.resumed()
+    island.beyond = 9.0
+    assert probations(island, [0.0] * 2, rate=1.0) == ["send"] * 2
+
+
+def test_a_warm_up_that_went_on_without_the_island_is_no_trial():
+    island = Scripted().resumed()
+    island.beyond = 9.0
+    island.step *= 50
+    assert probations(island, [0.0] * 2, rate=50.0) == ["send"] * 2
+
+
+def test_a_job_that_begins_a_trial_sends_nothing_for_twenty_steps():
+    island = Scripted().resumed()
+    actions = [island.train([2.0] * 5, rate=100.0).action for _ in range(4)]
+    assert actions == ["defer"] * 3 + ["send"]

@@ -42,6 +42,9 @@ class Scripted(Counting):
     def compare(self, steps):
         return [self.loss] * steps, [3.0] * steps
 
+    def along_delta(self, steps, reach):
+        return [self.loss] * steps
+
 
 @pytest.fixture
 def fleet_of(tmp_path):
