@@ -95,11 +95,13 @@ class Amended:
                 yield self._spent(fact, value)
             elif self._is_edited(key, value, before):
                 yield self._refusal(fact, remedy)
+            elif any(key in each.changes for each in requested(self._amendments)):
+                yield Finding(f"{fact} from `amend`", severity="note")  # the remedy would undo that
             else:
-                yield Finding(f"{fact} from {self._source(key)}", remedy, severity="note")
+                yield Finding(f"{fact} from another file", remedy, severity="note")
         if in_effect[LR_SCALE] != 1:
             scaled = f"optimizer.lr: `amend --lr-scale` multiplies it by {in_effect[LR_SCALE]:g}"
-            yield Finding(scaled, "`amend --lr-scale 1` undoes that", severity="note")
+            yield Finding(scaled, severity="note")
 
     def _refusal(self, fact: str, remedy: str) -> Finding:
         if self.may_be_behind:
@@ -114,10 +116,6 @@ class Amended:
         if before is not None:
             return not _is_same(value, _in_file(before)[key])
         return key != WEIGHTS and all(value not in each.changes.get(key, ()) for each in self.adopted)
-
-    def _source(self, key: str) -> str:
-        is_requested = any(key in each.changes for each in requested(self._amendments))
-        return "`amend`" if is_requested else "another file"
 
     def _spent(self, fact: str, tokens: int) -> Finding:
         """Judge a budget that `amend` has lowered, once that is spent. An unfinished island still needs its job."""

@@ -26,7 +26,11 @@ def new_request_id() -> str:
 
 
 def describe(request: Mapping[str, Any]) -> str:
-    return ", ".join(f"{key} = {value}" for key, value in request.items())
+    """Show adopted weights in the order of their sources, whose names in the run may be digests."""
+    shown = {
+        key: list(value.values()) if isinstance(value, dict) else value for key, value in request.items()
+    }
+    return ", ".join(f"{key} = {value}" for key, value in shown.items())
 
 
 def changes_of(

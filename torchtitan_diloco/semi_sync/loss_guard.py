@@ -365,7 +365,7 @@ class LossGuard:
         return rise, level
 
     def _overshoot(self, rise: float, anchors: float) -> float:
-        """During a ``RateTrial``, return by how much the loss beyond the delta exceeds the anchors'; 0 if that is harmless."""
+        """During a ``RateTrial``, return the rise of the loss beyond the delta, or 0 if it is harmless."""
         if not self._trial.doubts(self._rates[-1]) or self._setup.config.traits.plain_average:
             return 0.0
         beyond = self._setup.group.broadcast(self._losses.along_delta(self._compared, REACH))

@@ -365,3 +365,16 @@ def test_a_mistake_writes_nothing(old, new, words, message, capsys):
     before = contents()
     assert hub(f"init run.toml {words}") == 2 and message in capsys.readouterr().err
     assert contents().keys() - {".lock"} == before.keys()
+
+
+def test_another_runs_file_does_not_replace_the_sites_folders(capsys):
+    assert hub("init run.toml") == 0
+    Path("anneal.toml").write_text(RUN)
+    before = contents()
+    assert hub("init anneal.toml") == 2 and contents() == before
+    assert "belongs to the run run" in capsys.readouterr().err
+    Path("run.toml").write_text(f'job.name = "renamed"\n{RUN}')
+    assert hub("init run.toml") == 0
+    for file in Path("sites").glob("island-*/run.toml"):
+        file.unlink()
+    assert hub("init anneal.toml") == 0

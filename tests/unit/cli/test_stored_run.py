@@ -190,7 +190,9 @@ def test_a_higher_budget_is_accepted_and_a_lower_one_is_not_ignored_silently(com
 def test_an_edit_that_an_amendment_overrides_passes_once_it_is_requested_too(command):
     lose_the_hub()
     command("amend outputs/run --semi_sync.outer.lr 0.3 --no-wait")
-    assert "has no effect, because the run has adopted 0.3 from `amend`" in command("validate run.toml")
+    said = command("validate run.toml")
+    assert "has no effect, because the run has adopted 0.3 from `amend`" in said
+    assert "amend run.toml" not in said, "that command would undo the amendment"
     edit("semi_sync.outer.lr", 0.4)
     said = command(SUBMIT)  # without the hub, the checkpoint does not speak for the other site
     assert "amend run.toml --semi_sync.outer.lr 0.4`" in said and "unless another site has amended" in said

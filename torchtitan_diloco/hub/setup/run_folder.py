@@ -80,6 +80,7 @@ class RunHubFolder(HubFolder):
         require_hosts(named, "transport.urls")
         require_hosts(hosts)
         self._refuse_other_state()
+        self._refuse_other_run()
         with self._editing(create=True):
             is_new = not (self.path / self._table).exists()
             if is_new and (used := [name for name in ROLE_FILES if (self.path / name).exists()]):
@@ -128,6 +129,20 @@ class RunHubFolder(HubFolder):
                 f"hub.dir: the hub of {CONFIG} keeps this run's state in {state}; set hub.dir to that folder in "
                 f"{self._run.path}"
             )
+
+    def _refuse_other_run(self) -> None:
+        """The sites' commands and the backup script serve one run. A run that has changed its name keeps its file's."""
+        for file in sorted((self.path / SITES).glob("island-*/*.toml")):
+            try:
+                name = tomllib.loads(file.read_text("utf-8-sig"))["job"]["name"]
+            except (OSError, ValueError, LookupError, TypeError):
+                continue  # `hub init` has not written it
+            if name != self._run.config.job.name and file.name != self._run.path.name:
+                raise UserError(
+                    f"{file.parent} belongs to the run {name}, whose commands this would replace; copy "
+                    f"{self._run.path.name} to a folder of its own, and run `hub init` there. If that run is over, "
+                    f"delete {self.path / SITES / 'island-*' / file.name} instead"
+                )
 
     def _settings(self) -> tuple[str, int]:
         config = self._run.config
