@@ -26,4 +26,6 @@ def write_zeros(file: Path, shapes: Mapping[str, tuple[int, ...]]) -> None:
 def add_weights(folder: Path) -> None:
     """Write the weights that the folder's config.json describes."""
 
-    write_zeros(folder / "model.safetensors", hf_tensors(hf_config.read_shape(folder)))
+    write_zeros(
+        folder / "model.safetensors", hf_tensors(hf_config.shape_in(hf_config.model_settings(folder)))
+    )

@@ -5,7 +5,7 @@ with, the model computes something else, so such weights are refused.
 """
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -41,7 +41,7 @@ _QUANTIZED_RELEASE = re.compile(
     r"([\w.-]+?)[-_.](?:fp8|(?:mx|nv)fp4|awq|gptq|bnb|int[48]|w[48]a\d+)", re.IGNORECASE
 )
 _OTHER_STATES = ("optimizer.", "lr_scheduler.", "dataloader.", "train_state.", "ema.")
-_LAYER = re.compile(r"(?:^|\.)layers\.(\d+)\.")
+_LAYER = re.compile(r"(?:^|\.)(?:layers|h)\.(\d+)\.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,11 +52,13 @@ class Wanted:
         shapes: The model's tensors, named as in the weights' format. If they are unknown, only the files are checked.
         ignored: The patterns in `IGNORE`.
         dequantizes: Whether the model's reader will multiply quantized weights by their scales.
+        saved_name: Converts another stored name that ``transformers`` loads to the one in ``shapes``.
     """
 
     shapes: Shapes = field(default_factory=dict)
     ignored: Collection[str] = ()
     dequantizes: bool = False
+    saved_name: Callable[[str], str] = str
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +84,14 @@ def match_safetensors(folder: Path, wanted: Wanted) -> InitialWeights:
     files = safetensors_files(folder)
     stored = safetensors_headers(files)
     is_quantized = _check_quantization(folder, stored, wanted)
+    renamed = {wanted.saved_name(name): name for name in stored}
     # A base model without its output layer is saved without the prefix.
-    sources = {name: _first_stored(stored, name, name.removeprefix("model.")) for name in wanted.shapes}
+    sources = {
+        name: _first_stored(stored, name, renamed.get(name, name), name.removeprefix("model."))
+        for name in wanted.shapes
+    }
     unused = {name for name in stored if not (is_quantized and _DEQUANTIZED.search(name))}
-    embedding = next((name for name in sources if name.endswith("embed_tokens.weight")), "")
+    embedding = next((name for name in sources if name.endswith(("embed_tokens.weight", "wte.weight"))), "")
     if embedding and HEAD not in sources and HEAD in stored:  # a tied model asks only for its embedding
         source = sources[embedding] = _first_stored(stored, sources[embedding], HEAD)
         if source != HEAD and not _is_within(HEAD, wanted.ignored):

@@ -103,15 +103,29 @@ def differences(shape: Shape, fields: dict[str, Any]) -> dict[str, str]:
 
 
 def model_settings(path: Path) -> dict[str, Any]:
-    """Return the settings, by dotted key, for a config.json or its folder. Raises UserError."""
+    """Return the settings, by dotted key, for a config.json or its folder. Raises UserError.
+
+    TorchTitan builds the model if it can compute the same function, and ``transformers`` otherwise.
+    """
     file = path if path.suffix == ".json" else path / FILE
-    if read(file).get("model_type") not in (*_FAMILIES, *_BY_FLAVOR):
-        try:
-            return hf_fields.settings(json.loads(file.read_bytes()))
-        except ValueError as error:
-            raise UserError(f"{file} cannot be used: {error}") from error
-    shape = read_shape(path)
-    return {f"model.{key}": getattr(shape, key) for key in ("name", *_FIELDS, "rope_scaling")}
+    fields = read(file)
+    kind = str(fields.get("model_type"))
+    if kind in _BY_FLAVOR:
+        raise UserError(
+            f'{file} describes a mixture of experts, "{kind}", which TorchTitan builds only from a flavor; set '
+            f'model.name = "{_BY_FLAVOR[kind]}" and a model.flavor in a file of your own'
+        )
+    document = json.loads(file.read_bytes())
+    if kind in _FAMILIES:
+        shape = _native_shape(file, fields)
+        if not differences(shape, fields):
+            return {f"model.{key}": getattr(shape, key) for key in ("name", *_FIELDS, "rope_scaling")}
+        # These two families have other defaults than `hf_fields.shape` assumes.
+        document |= {name: fields[name] for name in ("head_dim", "tie_word_embeddings")}
+    try:
+        return hf_fields.settings(document)
+    except ValueError as error:
+        raise UserError(f"{file} cannot be used: {error}") from error
 
 
 def shape_in(settings: dict[str, Any]) -> Shape:
@@ -121,16 +135,10 @@ def shape_in(settings: dict[str, Any]) -> Shape:
     return Shape(**{key.removeprefix("model."): value for key, value in settings.items()})
 
 
-def read_shape(path: Path) -> Shape:
-    """Return the shape for the config.json of a Llama or Qwen3, or its folder. Raises UserError."""
-    file = path if path.suffix == ".json" else path / FILE
-    fields = read(file)
-    if fields.get("model_type") not in _FAMILIES:
-        raise UserError(
-            f"{file} has model_type {json.dumps(fields.get('model_type'))}; only {' and '.join(_FAMILIES)} can be "
-            f"read, so {_other_model(fields.get('model_type'))}"
-        )
-    fields["rope_scaling.factor"] = (fields["rope_scaling"] or {}).get("factor", 1.0)
+def _native_shape(file: Path, fields: dict[str, Any]) -> Shape:
+    """Return the shape of TorchTitan's that is closest to the ``fields`` of a Llama or Qwen3. Raises UserError."""
+    scaling = fields["rope_scaling"] if fields["model_type"] == "llama" else None
+    fields = fields | {"rope_scaling.factor": (scaling or {}).get("factor", 1.0)}
     values: dict[str, Any] = {"name": _FAMILIES[fields["model_type"]]}
     for key, field in (_FIELDS | {"rope_scaling": "rope_scaling.factor"}).items():
         kind, value = Shape.__annotations__[key], fields.get(field, "missing")
@@ -140,16 +148,7 @@ def read_shape(path: Path) -> Shape:
             wanted = "true or false" if kind is bool else f"a positive {kind.__name__}"
             raise UserError(f"{file}: {field} is {value}, but must be {wanted}")
         values[key] = value
-    shape = Shape(**values)
-    if unsupported := differences(shape, fields):
-        raise UserError(f"TorchTitan cannot build the model of {file}: {'; '.join(unsupported.values())}")
-    return shape
-
-
-def _other_model(model_type: object) -> str:
-    if name := _BY_FLAVOR.get(str(model_type)):
-        return f'set model.name = "{name}" and a model.flavor in a file of your own'
-    return "choose a Llama or Qwen3 model"
+    return Shape(**values)
 
 
 def require_same_architecture(shape: Shape, folder: Path, chosen: Collection[str] = ()) -> str:

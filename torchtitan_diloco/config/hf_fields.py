@@ -1,6 +1,6 @@
 """The config.json of a model that TorchTitan's backend for ``transformers`` builds, kept in ``model.hf_fields``.
 
-Nothing here imports ``transformers``, so the hub and the planner need neither that package nor the model's folder.
+Only a refusal imports ``transformers``, so the hub and the planner need neither that package nor the model's folder.
 """
 
 import json
@@ -12,6 +12,7 @@ from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.config.schema.shape import Shape, custom_keys
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
+from torchtitan_diloco.titan.utils import hf_obstacle
 
 _SIZES = {
     "dim": "hidden_size",
@@ -25,10 +26,6 @@ _REFUSED = {
     "auto_map": "names code in the model's folder, which is never run; if transformers has this model, remove that field",
     "text_config": "describes a multimodal model; save its language model alone with transformers, and give that folder",
     "quantization_config": "describes quantized weights; use the model's unquantized release",
-    **dict.fromkeys(
-        ("num_experts", "num_local_experts", "n_routed_experts"),
-        "describes a mixture of experts; choose a dense model",
-    ),
 }
 _DROPPED = re.compile("attn_implementation|experts_implementation|^_name_or_path$|^_commit_hash$")
 """An implementation may name code to download. The other two fields say where the model was saved."""
@@ -127,11 +124,6 @@ def broken_settings(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
             yield (key, "model.name"), f"{refused}; set it to {json.dumps(value)}"
     for key in custom_keys(model):
         yield (f"model.{key}", "model.name"), f"{refused}; change its config.json instead"
-    if isinstance(padding := fields.get("pad_token_id"), int) and 0 < model.vocab_size <= padding:
-        yield (
-            ("model.vocab_size", "model.name"),
-            f"leaves out this model's pad_token_id; set it to more than {padding}, or to 0",
-        )
     if model.n_layers > (most := fields["num_hidden_layers"]):
         yield (
             ("model.n_layers", "model.name"),
@@ -148,7 +140,7 @@ def _require_usable(fields: Any) -> None:
     optional = (name for name in ("num_key_value_heads", "head_dim") if fields.get(name) is not None)
     for name in (*_SIZES.values(), *optional):
         if type(fields.get(name)) is not int or fields[name] < 1:
-            raise ValueError(
-                f'model_type "{fields["model_type"]}" has no positive integer {name}; correct that field, or choose '
-                "a decoder that is laid out like Llama, such as Gemma 3, OLMo 2, Mistral, Qwen2 or SmolLM3"
-            )
+            # A model of another kind lacks the field, or has one for each layer. Correcting it would not help.
+            cause = hf_obstacle(fields) if isinstance(fields.get(name), list | None) else ""
+            cause = cause or f"it has no positive integer {name}; correct or add that field"
+            raise ValueError(f'"{fields["model_type"]}" cannot be trained here, because {cause}')

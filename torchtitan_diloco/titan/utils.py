@@ -1,6 +1,7 @@
 """TorchTitan helpers for the lower layers, imported on first use because TorchTitan takes seconds to load."""
 
 import importlib
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_diloco.titan.version import V04, require_supported_pair
@@ -20,6 +21,15 @@ def init_optim_state(optimizer: "torch.optim.Optimizer") -> None:
     """Allocate the optimizer's state without changing the parameters."""
     utils = importlib.import_module(f"torchtitan.components.{'optim' if V04 else 'optimizer'}.utils")
     utils.init_optim_state(optimizer)
+
+
+def hf_obstacle(fields: dict[str, Any]) -> str:
+    """Return why the structure of a config.json's model cannot be trained; "" if it can, or without ``transformers``."""
+    if find_spec("transformers") is None:
+        return ""
+    from torchtitan_diloco.titan.hf.structure import obstacle
+
+    return obstacle(fields)
 
 
 def tokenizer_class() -> Any:

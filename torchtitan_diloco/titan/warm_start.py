@@ -219,6 +219,7 @@ class WarmStart(CheckpointManager):
             shapes={name: shape for stage in self._ranks.collect(own) for name, shape in stage.items()},
             ignored=self._config.initial_load_ignore,
             dequantizes=self.initial_load_in_hf_quantized and _dequantizes(self.sd_adapter, folder),
+            saved_name=getattr(self.sd_adapter, "saved_name", str),
         )
         is_tied = any(getattr(part, "enable_weight_tying", False) for part in model.model)
         found: InitialWeights | UserError | None = None

@@ -293,7 +293,7 @@ def test_a_last_save_has_the_models_names_and_not_those_of_the_initial_index(mod
     (model / INDEX).write_text(json.dumps({"weight_map": dict.fromkeys(load_file(shard), shard.name)}))
     run_job(model, "--checkpoint.last_save_in_hf=true", "--checkpoint.last_save_model_only=true")
     saved = load_file(model.parent / "run/island-0/checkpoint/step-4" / shard.name)
-    assert saved.keys() == hf_tensors(hf_config.read_shape(model)).keys()
+    assert saved.keys() == hf_tensors(hf_config.shape_in(hf_config.model_settings(model))).keys()
 
 
 def test_the_pieces_that_ranks_have_saved_make_one_tensor(tmp_path):

@@ -60,12 +60,9 @@ def test_a_saved_configuration_does_not_need_its_config_json(file: Path) -> None
     [
         ("{\n,", "line 2"),
         ("[]", "not a JSON object"),
-        ({"model_type": "gpt2", "hidden_size": None}, 'model_type "gpt2"'),
         ({"model_type": "qwen3_moe"}, 'set model.name = "qwen3"'),
         ({"hidden_size": None}, "hidden_size is missing"),
         ({"num_hidden_layers": -1}, "must be a positive int"),
-        ({"attention_bias": True}, "attention_bias is true"),
-        ({"rope_scaling": {"type": "yarn", "factor": 4}}, "cannot build.*yarn"),
     ],
 )
 def test_an_unusable_config_json_is_refused(file: Path, content: str | dict, message: str) -> None:

@@ -11,18 +11,22 @@ import transformers
 from tests.helpers import held_out_run, hf_models, islands, tiny
 from tests.helpers.hf_models import FAMILIES, WINDOW, write_run
 from tests.helpers.team_project import exported, island_config, train_island
-from torchtitan_diloco import cli
+from torchtitan_diloco import assets, cli
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.config.validation import titan_version
+from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.model import BlankModel
 from torchtitan_diloco.planning.model_size import parameter_count
+from torchtitan_diloco.store.migrations.defaults import defaults_of
 from torchtitan_diloco.titan.tensors import model_tensors
 from torchtitan_diloco.titan.version import INSTALL_TRANSFORMERS, V04, V05
 
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")]
 RUN = Path("outputs/run")
+YARN = {"rope_type": "yarn", "rope_theta": 1e4, "factor": 4.0, "original_max_position_embeddings": 16}
+EXPERTS = {"moe_num_experts": 4, "moe_k": 2, "moe_intermediate_size": 16}
 SCRATCH = ("--checkpoint.initial_load_path=none", "--checkpoint.initial_load_in_hf=false")
 
 
@@ -44,18 +48,89 @@ def refusal(capsys, *flags):
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_first_loss_and_the_gradients_are_those_of_transformers(family):
-    reference = write_run(family)
+    require_same_step(write_run(family))
+
+
+@pytest.mark.parametrize(
+    "family, fields",
+    [
+        ("apertus", {}),  # its activation's constructor sets parameters and buffers
+        ("exaone", {"tie_word_embeddings": True}),  # transformers saves it under other names
+        ("doge", {}),  # a dense model with the field num_experts
+        ("llama", {"attention_bias": True, "mlp_bias": True}),
+        ("llama", {"hidden_act": "gelu"}),
+        ("qwen3", {"head_dim": 16, "rope_parameters": YARN}),
+    ],
+)
+def test_weights_that_transformers_loads_train_as_they_do_there(family, fields):
+    reference = write_run(family, **fields)
+    assert cli.dispatch(["validate", "run.toml"]) == 0
+    require_same_step(reference)
+    assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
+    assert exported("export").keys() == exported("model").keys()
+
+
+def test_weights_under_the_names_of_the_modules_load_too():
+    reference = write_run("exaone")
+    reference.save_pretrained("model", save_original_format=False)
+    require_same_step(reference)
+
+
+def test_a_mistral_with_layer_types_has_the_windows_that_transformers_loads():
+    write_run("mistral")
+    edit_config(**hf_models.MIXED)
+    require_same_step(transformers.AutoModelForCausalLM.from_pretrained("model", attn_implementation="eager"))
+
+
+def test_a_qwen3_in_the_backend_keeps_the_defaults_of_its_family():
+    write_run("qwen3", attention_bias=True)
+    fields = json.loads(Path("model/config.json").read_text())
+    del fields["tie_word_embeddings"], fields["head_dim"]
+    Path("model/config.json").write_text(json.dumps(fields))
+    assert cli.dispatch(["validate", "run.toml"]) == 0
+
+
+def test_a_model_from_scratch_has_the_values_that_its_constructors_set():
+    write_run("apertus")
+    train_island(*SCRATCH, "--optimizer.lr=1e-9")
+    assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
+    config = transformers.AutoConfig.from_pretrained("model")
+    new = transformers.AutoModelForCausalLM.from_config(config).state_dict()
+    expected = {name: tensor for name, tensor in new.items() if "act_fn" in name}
+    assert len(expected) == 8
+    torch.testing.assert_close({name: exported("export")[name] for name in expected}, expected)
+
+
+@pytest.mark.parametrize("behavior, is_frozen", [("1.0", False), ("0.9", True)])
+def test_the_embedding_of_the_padding_id_trains_unless_the_run_began_before(behavior, is_frozen):
+    comma = open_tokenizer(assets.resolve("bundled:bpe2048")).token_to_id(",")
+    before = write_run("olmo2", pad_token_id=comma).get_input_embeddings().weight[comma]
+    train_island(f"--model.hf_behavior={behavior}", "--optimizer.weight_decay=0")
+    assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
+    assert exported("export")["model.embed_tokens.weight"][comma].equal(before) == is_frozen
+
+
+def test_a_mixture_of_experts_that_began_with_0_9_resumes_and_exports():
+    write_run("ernie4_5_moe", **EXPERTS)
+    train_island(*SCRATCH, "--model.hf_behavior=0.9", "--training.steps=2")
+    assert len(train_island(*SCRATCH, "--model.hf_behavior=0.9")["logged"]) == 2
+    assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
+    assert defaults_of({"job": {"edition": 2}}, {})["model.hf_behavior"] == "0.9"
+
+
+def require_same_step(reference, *flags):
+    reference.get_input_embeddings().padding_idx = None
     seen = {}
     with tiny.single_rank(), islands.signals_kept():
-        trainer = island_config("--training.steps=1").build()
+        trainer = island_config("--training.steps=1", *flags).build()
         step = trainer.forward_backward_step
+        adapter = trainer.checkpointer.sd_adapter
 
         def recording(**batch):
             loss = step(**batch)
-            gradients = {name: p.grad.full_tensor().clone() for name, p in model_tensors(trainer.model_parts)}
-            seen.update(
-                batch, loss=float(loss.detach()), gradients=trainer.checkpointer.sd_adapter.to_hf(gradients)
-            )
+            tensors = model_tensors(trainer.model_parts)
+            gradients = {name: p.grad.full_tensor().clone() for name, p in tensors if p.requires_grad}
+            seen.update(batch, loss=float(loss.detach()), gradients=adapter.to_hf(gradients))
             return loss
 
         trainer.forward_backward_step = recording
@@ -73,7 +148,7 @@ def test_the_first_loss_and_the_gradients_are_those_of_transformers(family):
     loss = hf_models.summed_loss(reference, inputs, positions, labels) / labels.numel()
     loss.backward()
     assert seen["loss"] == pytest.approx(loss.item(), abs=1e-5)
-    expected = {name: parameter.grad for name, parameter in reference.named_parameters()}
+    expected = {adapter.saved_name(name): parameter.grad for name, parameter in reference.named_parameters()}
     torch.testing.assert_close(seen["gradients"], expected, atol=1e-5, rtol=0)
 
 
@@ -155,9 +230,15 @@ def test_another_family_is_accepted_if_its_logits_agree(family):
 @pytest.mark.parametrize(
     "family, fields, reason",
     [
-        ("gemma2", {"head_dim": 16}, ""),
-        ("granite", {"logits_scaling": 8.0}, "its logits differ"),
-        ("gpt_neox", {}, "building and running it fails"),
+        ("gemma2", {"head_dim": 16, "final_logit_softcapping": 5.0}, "it scales or caps its logits"),
+        ("granite", {"logits_scaling": 8.0}, "it scales or caps its logits"),
+        ("gpt_neox", {}, "it is not laid out like Llama"),
+        ("gpt2", {}, "it is not laid out like Llama"),
+        ("ernie4_5_moe", EXPERTS, "it is a mixture of experts"),
+        ("aria_text", {}, "it is a mixture of experts"),
+        ("mixtral", {}, "it is a mixture of experts"),
+        ("mamba", {}, "it has recurrent layers"),
+        ("mistral", {"is_causal": False}, "its attention is not causal"),
     ],
 )
 def test_a_family_that_the_backend_computes_differently_is_refused(family, fields, reason, capsys):
@@ -181,8 +262,8 @@ def test_the_full_size_config_is_accepted_and_counted(family):
     [
         ({"auto_map": {"AutoConfig": "code.Config"}}, "auto_map names code in the model's folder"),
         ({"text_config": {"hidden_size": 8}}, "multimodal"),
-        ({"num_local_experts": 4}, "mixture of experts"),
         ({"hidden_size": "32"}, "no positive integer hidden_size"),
+        ({"hidden_act": "unheard_of"}, "transformers itself cannot build it"),
         ({"model_type": "unheard_of"}, "has no causal language model of that type"),
         ({"attention_bias": True, "model_type": "smollm3"}, "_proj.bias"),
     ],

@@ -111,7 +111,7 @@ def test_every_model_setting_has_a_case() -> None:
     # The converters choose kernels for the same weights, and need GPUs. The other two have tests below.
     tested = {key for key, *_ in CHANGES} | {"converters", "freeze", "expert_bias"}
     # These need other models, so test_hf_models.py and v04/test_own_code.py change them.
-    tested |= {"hf_fields", "flavor_version"}
+    tested |= {"hf_fields", "hf_behavior", "flavor_version"}
     assert tested == {field.name for field in fields(ModelConfig)}
 
 

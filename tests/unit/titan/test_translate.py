@@ -91,6 +91,7 @@ ELSEWHERE = (
     "job.edition",
     "model.freeze",
     "model.flavor_version",
+    "model.hf_behavior",
     "model.converters",
     "quantize.",
     "parallelism.enable_fsdp_symm_mem",

@@ -87,6 +87,9 @@ class ModelConfig:
     hf_fields: Annotated[str, RunWide(ONE_MODEL)] = ""
     """The content of that config.json for such another model, whose `name` is "transformers". `hf_config` sets it, and
     `init --sites` writes it, so that a machine without the model's folder can read the file."""
+    hf_behavior: Annotated[Literal["1.0", "0.9"], RunWide(ONE_MODEL)] = "1.0"
+    """A run that began before 1.0 keeps "0.9", so that it goes on as it began. Its model of `transformers` does not train
+    the embedding of `pad_token_id`, and is spared the checks that 1.0 added. Do not set it for a new run."""
     dim: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Hidden size; 0 = the flavor's."""
     n_heads: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0

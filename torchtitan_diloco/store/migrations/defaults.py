@@ -45,7 +45,7 @@ def edition_1_for(*, is_adaptive: bool) -> dict[str, Any]:
 
 
 def resolved_choices(recorded: Settings) -> dict[str, Any]:
-    """Return the keys that were once "auto", as a run with these recorded settings had them.
+    """Return the keys that were once "auto" or fixed, as a run with these recorded settings had them.
 
     A record that lacks one of them is older than the choice.
     """
@@ -57,6 +57,7 @@ def resolved_choices(recorded: Settings) -> dict[str, Any]:
         "data.held_out_from": "blocks" if has_blocks else "end",
         "training.chat_encoding": "torchtitan" if encoding == "torchtitan" else "transformers",
         "model.flavor_version": "installed" if is_installed else "0.3",
+        "model.hf_behavior": flat.get("model.hf_behavior", "0.9"),
     }
 
 

@@ -22,5 +22,7 @@ def model_spec(model: ModelConfig) -> Any:
     from torchtitan_diloco.titan.hf import backend, comparison
 
     fields = hf_fields.fields_of(model)
-    comparison.require_same_logits(fields)
-    return backend.model_spec(fields)
+    as_09 = model.hf_behavior == "0.9"
+    if not as_09:  # such a run has passed the comparison of its own release
+        comparison.require_same_logits(fields)
+    return backend.model_spec(fields, as_09)

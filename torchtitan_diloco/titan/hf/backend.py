@@ -7,22 +7,25 @@ uninitialized, patches the classes of ``transformers`` for the whole process, an
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 from torchtitan.experiments.transformers_modeling_backend.model import HFTransformerModel, SliceableModuleDict
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers.conversion_mapping import get_model_conversion_mapping
+from transformers.core_model_loading import WeightRenaming
 
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.schema.shape import FLEX_HEAD_DIM
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.titan.api import ModelSpec
 from torchtitan_diloco.titan.cpu import accelerator_present
+from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values
 from torchtitan_diloco.titan.hf.parallel import parallelize_03, parallelize_05
+from torchtitan_diloco.titan.utils import canonical_fqn
 from torchtitan_diloco.titan.version import V05
 
 if TYPE_CHECKING or not V05:
@@ -33,17 +36,8 @@ else:
     from torchtitan.models.base.state_dict_adapter import StateDictAdapter
 
 
-def causal_lm(fields: dict[str, Any], attention: str) -> Any:
-    """Build the installed ``transformers``' own class for a config.json. No file is read, and no other code is run."""
-    config = AutoConfig.for_model(**deepcopy(fields))
-    config.use_cache = False
-    return AutoModelForCausalLM.from_config(
-        config, attn_implementation=attention, dtype=torch.get_default_dtype(), trust_remote_code=False
-    )
-
-
 class Adapter(StateDictAdapter):
-    """Converts between TorchTitan's names and those of ``transformers``, which saves tied embeddings once."""
+    """Converts between TorchTitan's names and those under which ``transformers`` saves. It saves tied embeddings once."""
 
     def __init__(self, model_config: Any, hf_assets_path: str | None) -> None:
         super().__init__(model_config, hf_assets_path)
@@ -51,21 +45,40 @@ class Adapter(StateDictAdapter):
             model = model_config.build()
         self._is_tied = model.enable_weight_tying
         paths = {module: path for path, module in model.model.named_modules()}
-        self._paths = {name: paths[module] for name, module in model.named_children()}
+        modules = {name: paths[module] for name, module in model.named_children()}
+        conversions = get_model_conversion_mapping(model.model, add_legacy=False)
+        self._on_load = [each for each in conversions if isinstance(each, WeightRenaming)]
+        # Its subclasses read the files of other models, and transformers does not write those.
+        on_save = [each.reverse_transform() for each in reversed(conversions) if type(each) is WeightRenaming]
+        if len(self._on_load) < len(conversions):  # the names alone do not give that format
+            on_save = []
+        in_model = {name: _renamed(name, modules) for name in model.state_dict()}
+        self._saved_paths = {path: _converted(path, on_save) for path in in_model.values()}
+        self._saved = {name: self._saved_paths[path] for name, path in in_model.items()}
+
+    def saved_name(self, stored: str) -> str:
+        """Return the name in `to_hf` of the tensor that ``transformers`` would load from a stored one."""
+        return self._saved_paths.get(_converted(stored, self._on_load), stored)
 
     def to_hf(self, state_dict: dict[str, Any], **_: Any) -> dict[str, Any]:
         return {
-            _renamed(name, self._paths): tensor
+            self._saved[name]: tensor
             for name, tensor in state_dict.items()
             if not (self._is_tied and name == "lm_head.weight")
         }
 
     def from_hf(self, hf_state_dict: dict[str, Any], **_: Any) -> dict[str, Any]:
-        names = {path: name for name, path in self._paths.items()}
-        state_dict = {_renamed(name, names): tensor for name, tensor in hf_state_dict.items()}
+        names = {saved: name for name, saved in self._saved.items()}
+        state_dict = {names[saved]: tensor for saved, tensor in hf_state_dict.items()}
         if self._is_tied and "tok_embeddings.weight" in state_dict:
             state_dict["lm_head.weight"] = state_dict["tok_embeddings.weight"]
         return state_dict
+
+
+def _converted(name: str, renamings: list[WeightRenaming]) -> str:
+    for renaming in renamings:
+        name, _ = renaming.rename_source_key(name)
+    return name
 
 
 def _renamed(name: str, modules: dict[str, str]) -> str:
@@ -81,6 +94,8 @@ class TransformersModel(HFTransformerModel):
         """The content of the model's config.json."""
         attention: str = "sdpa"
         """The attention implementation of ``transformers``."""
+        as_09: bool = False
+        """Whether ``model.hf_behavior`` is "0.9"."""
 
         @property
         def vocab_size(self) -> int:
@@ -111,8 +126,9 @@ class TransformersModel(HFTransformerModel):
 
     def __init__(self, config: Config) -> None:
         BaseModel.__init__(self)  # the backend's own constructor applies the patches
+        self._build = partial(causal_lm, config.hf_fields, config.attention, config.as_09)
         # Only its parts are registered, so that each tensor has one name.
-        object.__setattr__(self, "model", causal_lm(config.hf_fields, config.attention))
+        object.__setattr__(self, "model", self._build())
         self.layers = SliceableModuleDict({str(i): layer for i, layer in enumerate(self.model.model.layers)})
         self._modules.update(self.named_children())
         self.enable_weight_tying = self.lm_head.weight is self.tok_embeddings.weight
@@ -130,9 +146,14 @@ class TransformersModel(HFTransformerModel):
     @torch.no_grad()
     def init_states(self, *, buffer_device: torch.device | None = None) -> None:
         """Initialize the parameters and buffers as ``transformers`` does, whatever the sharding."""
+        constructed = constructed_values(self._build)  # ``_init_weights`` leaves some of these as they are
+        paths = {module: canonical_fqn(f"{path}.") for path, module in self.model.named_modules()}
 
         def initialize(module: nn.Module) -> None:
             with _unsharded(module):
+                for name, tensor in (module._parameters | module._buffers).items():
+                    if tensor is not None and (value := constructed.get(paths[module] + name)) is not None:
+                        tensor.copy_(value)
                 self.model._init_weights(module)
             for name, buffer in module.named_buffers(recurse=False) if buffer_device else ():
                 setattr(module, name, buffer.to(buffer_device))
@@ -163,13 +184,15 @@ def _unsharded(module: nn.Module) -> Iterator[None]:
         module._parameters[name] = shard
 
 
-def model_config(fields: dict[str, Any], attention: str = "sdpa") -> TransformersModel.Config:
+def model_config(
+    fields: dict[str, Any], attention: str = "sdpa", as_09: bool = False
+) -> TransformersModel.Config:
     length = {"max_context_length": hf_fields.shape(fields).max_seq_len} if V05 else {}
-    return TransformersModel.Config(hf_fields=fields, attention=attention, **length)
+    return TransformersModel.Config(hf_fields=fields, attention=attention, as_09=as_09, **length)
 
 
-def model_spec(fields: dict[str, Any]) -> ModelSpec:
-    config = model_config(fields, _attention(fields))
+def model_spec(fields: dict[str, Any], as_09: bool = False) -> ModelSpec:
+    config = model_config(fields, _attention(fields, as_09), as_09)
     if V05:
         return ModelSpec(TRANSFORMERS, fields["model_type"], config)
     return ModelSpec(
@@ -183,10 +206,10 @@ def model_spec(fields: dict[str, Any]) -> ModelSpec:
     )
 
 
-def _attention(fields: dict[str, Any]) -> str:
+def _attention(fields: dict[str, Any], as_09: bool) -> str:
     """Choose FlexAttention on an accelerator, since SDPA would need a dense mask for each sequence."""
     can_use_flex = hf_fields.shape(fields).head_dim >= FLEX_HEAD_DIM and not fields.get("attention_dropout")
     if not (accelerator_present() and can_use_flex):
         return "sdpa"
     with torch.device("meta"):
-        return "flex_attention" if causal_lm(fields, "eager")._supports_flex_attn else "sdpa"
+        return "flex_attention" if causal_lm(fields, "eager", as_09)._supports_flex_attn else "sdpa"
