@@ -195,6 +195,28 @@ def test_recomputation_and_compilation_change_no_loss(flags):
     assert losses[1] == pytest.approx(losses[0], abs=1e-4)
 
 
+@pytest.mark.titan03
+def test_compiled_layers_need_no_graph_for_the_data_and_may_have_more_than_eight():
+    """Five kinds of layers need ten graphs, with and without gradients."""
+    from torchtitan_diloco.titan.hf import backend, graphs
+
+    fields = write_run("olmo2", num_hidden_layers=5).config.to_dict()
+    model = backend.model_config(fields).build()
+    compiled = []
+    for number, layer in enumerate(model.layers):
+        layer.mlp.act_fn = getattr(torch.nn, ("SiLU", "GELU", "ReLU", "Tanh", "ELU")[number])()
+        layer.compile(backend=lambda graph, _: compiled.append(graph) or graph, fullgraph=True)
+    tokens = torch.zeros(1, 16, dtype=torch.long)
+    torch.compiler.reset()
+    with torch._dynamo.config.patch(recompile_limit=8):
+        graphs.allow_graphs(len(model.layers))
+        for length in (8, 16):  # with and without a boundary
+            for has_gradients in (True, False):
+                with torch.set_grad_enabled(has_gradients):
+                    model(tokens, positions=torch.arange(16)[None] % length)
+    assert len(compiled) == 10
+
+
 def test_first_layers_frozen_modules_groups_and_muon_use_the_usual_names():
     reference = write_run(
         "gemma3_text",

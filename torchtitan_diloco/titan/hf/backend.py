@@ -24,6 +24,7 @@ from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.titan.api import ModelSpec
 from torchtitan_diloco.titan.cpu import accelerator_present
 from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values
+from torchtitan_diloco.titan.hf.graphs import always_packed
 from torchtitan_diloco.titan.hf.parallel import parallelize_03, parallelize_05
 from torchtitan_diloco.titan.utils import canonical_fqn
 from torchtitan_diloco.titan.version import V05
@@ -137,6 +138,10 @@ class TransformersModel(HFTransformerModel):
         self.model.train(mode)
         self.training = mode
         return self
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        with always_packed():
+            return super().forward(*args, **kwargs)
 
     def get_attention_masks(self, positions: torch.Tensor) -> None:
         """Leave the masks to ``transformers``, which finds documents by their positions, and knows each layer's window."""

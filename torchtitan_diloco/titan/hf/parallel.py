@@ -6,6 +6,8 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.experiments.transformers_modeling_backend.module_conversion import convert_hf_to_module
 from torchtitan.experiments.transformers_modeling_backend.parallelize import apply_fsdp
 
+from torchtitan_diloco.titan.hf.graphs import allow_graphs
+
 
 def parallelize_03(model: Any, *, parallel_dims: Any, training: Any, parallelism: Any, **options: Any) -> Any:
     """The ``parallelize_fn`` for TorchTitan 0.3."""
@@ -48,6 +50,7 @@ def parallelize_05(
 
 
 def _shard(model: Any, dims: Any, parallelism: Any, dtypes: tuple[str, str], **options: Any) -> None:
+    allow_graphs(len(model.layers))  # transformers compiles FlexAttention even without compile.enable
     apply_fsdp(
         model,
         dims.get_mesh(["dp_replicate", "dp_shard"] if dims.dp_replicate_enabled else ["dp_shard"]),
