@@ -21,16 +21,16 @@ if [ $newest = 0.5 ]; then
     .venv/bin/uv pip uninstall -q --python .venv-latest attn-gym
 fi
 printf '%s\n' "${overrides[@]}" > .venv-latest/overrides.txt
-.venv/bin/uv pip install --python .venv-latest --override .venv-latest/overrides.txt -e ".[dev]" pip
+.venv/bin/uv pip install --python .venv-latest --override .venv-latest/overrides.txt --upgrade-package transformers -e ".[dev]" pip
 install_gc_hook .venv-latest
 
 # add_layer NAME REQUIREMENT: make an environment on top of that one, with another TorchTitan.
-# Unlike uv, pip sees the packages below, and adds only what differs.
+# Unlike uv, pip sees the packages below, and adds only what differs. TorchTitan 0.3 and 0.4 need an earlier transformers.
 add_layer() {
     local layer=".venv-latest/$1"
     [ -x "$layer/bin/python" ] || .venv/bin/uv venv -q --python .venv/bin/python "$layer"
     echo "import site; site.addsitedir('$(site_packages .venv-latest)')" > "$(site_packages "$layer")/latest.pth"
-    "$layer/bin/python" -m pip install -q --no-compile --no-warn-conflicts "$2"
+    "$layer/bin/python" -m pip install -q --no-compile --no-warn-conflicts "$2" "$(grep ^transformers constraints.txt)"
 }
 
 # A layer may shadow a package with a version that lacks its pytest plug-in, so load only those that the tests use.

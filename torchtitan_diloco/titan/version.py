@@ -9,7 +9,6 @@ from torchtitan_diloco.errors import Finding, UserError
 INSTALL_03 = 'pip install "torchtitan==0.3.*"'
 INSTALL_04 = 'pip install "torchtitan==0.4.*" "torch==2.16.*"'
 INSTALL_05 = 'pip install "torchtitan==0.5.*" "torch==2.16.*"'
-INSTALL_TRANSFORMERS = 'pip install -c constraints.txt ".[transformers]"'
 CONSTRAINTS = Path(__file__).parents[1] / "assets" / "constraints.txt"
 
 MINIMUM_TORCH: dict[tuple[int, ...], tuple[int, ...]] = {(0, 3): (2, 14), (0, 4): (2, 15), (0, 5): (2, 16)}
@@ -32,6 +31,8 @@ V04 = _series(installed("torchtitan")) >= (0, 4)
 """Whether the adapter in `v04` is used, which serves TorchTitan 0.4 and 0.5."""
 V05 = _series(installed("torchtitan")) >= (0, 5)
 SERIES = "0.5" if V05 else "0.4" if V04 else "0.3"
+INSTALL_TRANSFORMERS = f'pip install {"" if V04 else "-c constraints.txt "}".[transformers]"'
+"""The constraints would replace a later TorchTitan by 0.3."""
 
 
 def pair_problem(torchtitan: str, torch: str) -> str:
