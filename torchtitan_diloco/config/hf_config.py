@@ -3,6 +3,7 @@
 import json
 import math
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -96,10 +97,14 @@ def _normalized(fields: dict[str, Any]) -> dict[str, Any]:
 def differences(shape: Shape, fields: dict[str, Any]) -> dict[str, str]:
     """Describe each of the ``fields`` of a config.json that would make the model compute something else."""
     return {
-        field: f"{field} is {json.dumps(fields[field])} in the file and {json.dumps(value)} in the model"
-        for field, value in describe(shape).items()
+        field: difference(field, fields[field], value)
+        for field, value in (describe(shape) | {"is_causal": True}).items()
         if field not in ("architectures", "max_position_embeddings") and fields.get(field, value) != value
     }
+
+
+def difference(field: str, in_file: Any, in_model: Any) -> str:
+    return f"{field} is {json.dumps(in_file)} in the file and {json.dumps(in_model)} in the model"
 
 
 def model_settings(path: Path) -> dict[str, Any]:
@@ -151,10 +156,12 @@ def _native_shape(file: Path, fields: dict[str, Any]) -> Shape:
     return Shape(**values)
 
 
-def require_same_architecture(shape: Shape, folder: Path, chosen: Collection[str] = ()) -> str:
+def require_same_architecture(
+    shape: Shape, folder: Path, chosen: Collection[str] = (), allowed: Collection[str] = ()
+) -> str:
     """Raise UserError if the weights in ``folder`` are declared for another architecture. Return a warning, or "".
 
-    ``chosen`` lists the `ROPE_KEYS` that the user has set.
+    ``chosen`` lists the `ROPE_KEYS` that the user has set, and ``allowed`` is ``checkpoint.allow_changes``.
     """
     key, file = "checkpoint.initial_load_path", folder / FILE
     if not file.is_file():
@@ -165,23 +172,37 @@ def require_same_architecture(shape: Shape, folder: Path, chosen: Collection[str
         raise UserError(f"{key}: {error}") from error
     found, layers = differences(shape, fields), fields.get("num_hidden_layers")
     warnings = [f"{found.pop(name)}, as model.{name} asks" for name in chosen if name in found]
+    listed = [name for name in ROPE_KEYS if name in found and f"model.{name}" in allowed]
+    warnings += [f"{found.pop(name)}, as checkpoint.allow_changes asks" for name in listed]
     if list(found) == ["num_hidden_layers"] and isinstance(layers, int) and layers > shape.n_layers:
         warnings.append(f"only the first {shape.n_layers} of {layers} layers are loaded")
     elif found:
-        remedy = _remedy(folder, found) if fields.get("model_type") in _FAMILIES else "Change [model]"
+        remedy = (
+            _remedy(folder, found, allowed) if fields.get("model_type") in _FAMILIES else "Change [model]"
+        )
         raise UserError(f"{key}: {file} describes another model: {'; '.join(found.values())}. {remedy}")
     return f"{key}: {'; '.join(warnings)}" if warnings else ""
 
 
 def chosen_rope(model: ModelConfig) -> list[str]:
-    """Return the RoPE keys of [model] that the user has set."""
-    return [key for key in ROPE_KEYS if getattr(model, key)]
+    """Return the RoPE keys of [model] that the user has set. A value that ``model.hf_config`` supplies is no choice."""
+    supplied: dict[str, Any] = {}
+    if model.hf_config and model.hf_behavior != "0.9":
+        with suppress(UserError):  # a saved configuration does not need the file
+            supplied = model_settings(Path(model.hf_config))
+    return [key for key in ROPE_KEYS if getattr(model, key) not in (0, supplied.get(f"model.{key}"))]
 
 
-def _remedy(folder: Path, fields: Collection[str]) -> str:
+def how_to_allow(fields: Collection[str], allowed: Collection[str]) -> str:
+    """Return the advice for a user who changes these fields of the weights' config.json on purpose."""
+    names = [*allowed, *(f"model.{field}" for field in fields)]
+    return f"For a change on purpose, such as a longer context, set checkpoint.allow_changes = {json.dumps(names)}"
+
+
+def _remedy(folder: Path, fields: Collection[str], allowed: Collection[str]) -> str:
     remedy = f'Set model.hf_config = "{folder}"'
     if keys := [f"model.{key}" for key, field in _FIELDS.items() if field in fields and key not in ROPE_KEYS]:
         remedy += f" and do not override {', '.join(keys)}"
-    if keys := [f"model.{key}" for key in ROPE_KEYS if key in fields]:
-        remedy += f". To change RoPE on purpose, set {' and '.join(keys)}"
+    if keys := [key for key in ROPE_KEYS if key in fields]:
+        remedy += f". {how_to_allow(keys, allowed)}"
     return remedy

@@ -47,7 +47,7 @@ _NOT_IN_IDENTITY = (
 
 def settings(document: dict[str, Any]) -> dict[str, Any]:
     """Return the settings, by dotted key, for the content of a config.json. Raises ValueError with the reason."""
-    fields = {name: value for name, value in document.items() if not _DROPPED.search(name)}
+    fields = without_code(document)
     _require_usable(fields)
     return {
         "model.name": TRANSFORMERS,
@@ -55,6 +55,11 @@ def settings(document: dict[str, Any]) -> dict[str, Any]:
         "model.hf_fields": json.dumps(fields, sort_keys=True),
         "training.disable_cuda_graphs": True,  # the masks are built on the host in each forward pass
     }
+
+
+def without_code(document: dict[str, Any]) -> dict[str, Any]:
+    """Return the content of a config.json without the `_DROPPED` fields."""
+    return {name: value for name, value in document.items() if not _DROPPED.search(name)}
 
 
 def fields_of(model: ModelConfig) -> dict[str, Any]:

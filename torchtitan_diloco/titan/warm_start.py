@@ -31,7 +31,6 @@ from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.checkpoint.titan_02 import DATA_RESTARTS, is_titan_02
 from torchtitan_diloco.checkpoint.weight_files import dcp_headers, require_checkpoint
-from torchtitan_diloco.config.hf_config import require_same_architecture
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.observe.logs import without_message
@@ -39,6 +38,7 @@ from torchtitan_diloco.outer.data_assignment import furthest
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.titan.api import CheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.hf.initial_weights import require_own_config
 from torchtitan_diloco.titan.hf_weights import MatchedAdapter
 from torchtitan_diloco.titan.load_02 import load_02
 from torchtitan_diloco.titan.loader_position import has_other_islands_loader
@@ -104,14 +104,19 @@ class WarmStart(CheckpointManager):
                 require_checkpoint(Path(path), self.initial_load_in_hf)
                 if not self.initial_load_in_hf:
                     self.branch_point = self._read_branch_point(Path(path))
-                elif warning := require_same_architecture(
-                    shape_of(self.sd_adapter.model_config), Path(path), self._config.chosen_rope
-                ):
+                elif warning := self._compare_configs(Path(path)):
                     logger.warning("%s", warning)
             self.began_with = path
             if self.branch_point is not None and self.branch_point.anchors_only:
                 return True
         return bool(super()._load(step))
+
+    def _compare_configs(self, folder: Path) -> str:
+        """Raise UserError if Hugging Face weights belong to another model. Return a warning, or ""."""
+        model = self.sd_adapter.model_config
+        fields = {} if getattr(model, "as_09", False) else getattr(model, "hf_fields", {})
+        config = self._config
+        return require_own_config(folder, shape_of(model), fields, config.chosen_rope, config.allow_changes)
 
     def _read_branch_point(self, folder: Path) -> BranchPoint:
         """Read and verify the stored state on all ranks. Raises UserError."""

@@ -104,7 +104,7 @@ def test_rope_theta_of_loaded_weights_changes_only_if_it_is_set(tmp_path: Path) 
     longer = shutil.copytree(model, tmp_path / "longer")
     (longer / "config.json").write_text(json.dumps(fields))
     file = round_trip.write_config(tmp_path, model, islands=1)
-    with tiny.single_rank(), pytest.raises(UserError, match=r"on purpose, set model\.rope_theta"):
+    with tiny.single_rank(), pytest.raises(UserError, match=r"on purpose.*model\.rope_theta"):
         train(run=str(tmp_path), overrides=["--model.rope_theta=0"])  # the flavor's
     file.write_text(file.read_text().replace("model = {", "model = {rope_theta = 5e5, "))
     with tiny.single_rank():

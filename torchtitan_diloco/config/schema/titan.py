@@ -82,8 +82,9 @@ class ModelConfig:
     """Number of layers; 0 = the flavor's. Use fewer to try a large model's run on a small machine. More than the flavor has
     need a custom shape, which is any key from `hf_config` to `tie_embeddings`. None of these keys is in TorchTitan 0.2.2."""
     hf_config: Annotated[str, RunWide(ONE_MODEL)] = ""
-    """Hugging Face config.json of a dense causal language model, or its folder. For Llama and Qwen3, it supplies `name` and
-    all sizes that are not set. Any other model is built by `transformers` (docs/guides/models.md#other-architectures)."""
+    """Hugging Face config.json of a dense causal language model, or its folder. For a Llama or Qwen3 that TorchTitan can
+    build, it supplies `name` and all sizes that are not set. Any other model is built by `transformers`
+    (docs/guides/models.md#other-architectures)."""
     hf_fields: Annotated[str, RunWide(ONE_MODEL)] = ""
     """The content of that config.json for such another model, whose `name` is "transformers". `hf_config` sets it, and
     `init --sites` writes it, so that a machine without the model's folder can read the file."""
@@ -351,7 +352,8 @@ class CheckpointConfig:
     initial_load_ignore: list[str] = field(default_factory=list)
     """Tensors or modules of the initial weights to train without, such as "model.visual"; `*` matches any text."""
     allow_changes: list[str] = field(default_factory=list)
-    """Parts of the model's identity that may differ from the initial checkpoint's, such as "tokenizer.eos_token"."""
+    """Parts of the model's identity that may differ from the initial checkpoint's, such as "tokenizer.eos_token". For
+    Hugging Face weights, the fields that may differ from their config.json, such as "model.rope_scaling"."""
     initial_load_in_hf: bool = False
     """The initial checkpoint is in Hugging Face safetensors."""
     initial_load_in_hf_quantized: bool = False
