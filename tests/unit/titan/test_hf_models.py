@@ -259,7 +259,7 @@ def test_another_family_is_accepted_if_its_logits_agree(family):
         ("ernie4_5_moe", EXPERTS, "it is a mixture of experts"),
         ("aria_text", {}, "it is a mixture of experts"),
         ("mixtral", {}, "it is a mixture of experts"),
-        ("mamba", {}, "it has recurrent layers"),
+        ("mamba", {}, "it has recurrent or convolutional layers"),
         ("mistral", {"is_causal": False}, "its attention is not causal"),
     ],
 )

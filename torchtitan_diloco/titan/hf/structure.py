@@ -46,8 +46,8 @@ def _other_kind(model: Any) -> str:
         )  # a dense model may have the attribute too
         if is_in_layer and (path.endswith("experts") or getattr(module, "num_experts", 0)):
             return f"it is a mixture of experts ({path}), whose load the backend would not balance"
-    if model._is_stateful:
-        return "it has recurrent layers, which do not keep the documents of a packed sequence apart"
+    if any(isinstance(module, torch.nn.Conv1d) for module in model.modules()):
+        return "it has recurrent or convolutional layers, which do not keep the documents of a packed sequence apart"
     return ""
 
 
