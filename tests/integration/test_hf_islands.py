@@ -38,6 +38,7 @@ SCRATCH = ("--checkpoint.initial_load_path=none", "--checkpoint.initial_load_in_
         ("mistral", (*GLOO, *BUDGET)),
         ("qwen2", (*HUB, *BUDGET)),
         ("smollm3", GLOO),
+        ("apertus", (*GLOO, *SCRATCH)),  # has buffers, and parameters of one element, which two ranks share
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
