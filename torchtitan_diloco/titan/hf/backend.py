@@ -76,7 +76,7 @@ class Adapter(StateDictAdapter):
         return state_dict
 
 
-def _converted(name: str, renamings: list[WeightRenaming]) -> str:
+def _converted(name: str, renamings: list[Any]) -> str:
     for renaming in renamings:
         name, _ = renaming.rename_source_key(name)
     return name
