@@ -3,6 +3,7 @@
 import json
 import math
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -96,22 +97,40 @@ def _normalized(fields: dict[str, Any]) -> dict[str, Any]:
 def differences(shape: Shape, fields: dict[str, Any]) -> dict[str, str]:
     """Describe each of the ``fields`` of a config.json that would make the model compute something else."""
     return {
-        field: f"{field} is {json.dumps(fields[field])} in the file and {json.dumps(value)} in the model"
-        for field, value in describe(shape).items()
+        field: difference(field, fields[field], value)
+        for field, value in (describe(shape) | {"is_causal": True}).items()
         if field not in ("architectures", "max_position_embeddings") and fields.get(field, value) != value
     }
 
 
+def difference(field: str, in_file: Any, in_model: Any) -> str:
+    return f"{field} is {json.dumps(in_file)} in the file and {json.dumps(in_model)} in the model"
+
+
 def model_settings(path: Path) -> dict[str, Any]:
-    """Return the settings, by dotted key, for a config.json or its folder. Raises UserError."""
+    """Return the settings, by dotted key, for a config.json or its folder. Raises UserError.
+
+    TorchTitan builds the model if it can compute the same function, and ``transformers`` otherwise.
+    """
     file = path if path.suffix == ".json" else path / FILE
-    if read(file).get("model_type") not in (*_FAMILIES, *_BY_FLAVOR):
-        try:
-            return hf_fields.settings(json.loads(file.read_bytes()))
-        except ValueError as error:
-            raise UserError(f"{file} cannot be used: {error}") from error
-    shape = read_shape(path)
-    return {f"model.{key}": getattr(shape, key) for key in ("name", *_FIELDS, "rope_scaling")}
+    fields = read(file)
+    kind = str(fields.get("model_type"))
+    if kind in _BY_FLAVOR:
+        raise UserError(
+            f'{file} describes a mixture of experts, "{kind}", which TorchTitan builds only from a flavor; set '
+            f'model.name = "{_BY_FLAVOR[kind]}" and a model.flavor in a file of your own'
+        )
+    document = json.loads(file.read_bytes())
+    if kind in _FAMILIES:
+        shape = _native_shape(file, fields)
+        if not differences(shape, fields):
+            return {f"model.{key}": getattr(shape, key) for key in ("name", *_FIELDS, "rope_scaling")}
+        # These two families have other defaults than `hf_fields.shape` assumes.
+        document |= {name: fields[name] for name in ("head_dim", "tie_word_embeddings")}
+    try:
+        return hf_fields.settings(document)
+    except ValueError as error:
+        raise UserError(f"{file} cannot be used: {error}") from error
 
 
 def shape_in(settings: dict[str, Any]) -> Shape:
@@ -121,16 +140,10 @@ def shape_in(settings: dict[str, Any]) -> Shape:
     return Shape(**{key.removeprefix("model."): value for key, value in settings.items()})
 
 
-def read_shape(path: Path) -> Shape:
-    """Return the shape for the config.json of a Llama or Qwen3, or its folder. Raises UserError."""
-    file = path if path.suffix == ".json" else path / FILE
-    fields = read(file)
-    if fields.get("model_type") not in _FAMILIES:
-        raise UserError(
-            f"{file} has model_type {json.dumps(fields.get('model_type'))}; only {' and '.join(_FAMILIES)} can be "
-            f"read, so {_other_model(fields.get('model_type'))}"
-        )
-    fields["rope_scaling.factor"] = (fields["rope_scaling"] or {}).get("factor", 1.0)
+def _native_shape(file: Path, fields: dict[str, Any]) -> Shape:
+    """Return the shape of TorchTitan's that is closest to the ``fields`` of a Llama or Qwen3. Raises UserError."""
+    scaling = fields["rope_scaling"] if fields["model_type"] == "llama" else None
+    fields = fields | {"rope_scaling.factor": (scaling or {}).get("factor", 1.0)}
     values: dict[str, Any] = {"name": _FAMILIES[fields["model_type"]]}
     for key, field in (_FIELDS | {"rope_scaling": "rope_scaling.factor"}).items():
         kind, value = Shape.__annotations__[key], fields.get(field, "missing")
@@ -140,22 +153,15 @@ def read_shape(path: Path) -> Shape:
             wanted = "true or false" if kind is bool else f"a positive {kind.__name__}"
             raise UserError(f"{file}: {field} is {value}, but must be {wanted}")
         values[key] = value
-    shape = Shape(**values)
-    if unsupported := differences(shape, fields):
-        raise UserError(f"TorchTitan cannot build the model of {file}: {'; '.join(unsupported.values())}")
-    return shape
+    return Shape(**values)
 
 
-def _other_model(model_type: object) -> str:
-    if name := _BY_FLAVOR.get(str(model_type)):
-        return f'set model.name = "{name}" and a model.flavor in a file of your own'
-    return "choose a Llama or Qwen3 model"
-
-
-def require_same_architecture(shape: Shape, folder: Path, chosen: Collection[str] = ()) -> str:
+def require_same_architecture(
+    shape: Shape, folder: Path, chosen: Collection[str] = (), allowed: Collection[str] = ()
+) -> str:
     """Raise UserError if the weights in ``folder`` are declared for another architecture. Return a warning, or "".
 
-    ``chosen`` lists the `ROPE_KEYS` that the user has set.
+    ``chosen`` lists the `ROPE_KEYS` that the user has set, and ``allowed`` is ``checkpoint.allow_changes``.
     """
     key, file = "checkpoint.initial_load_path", folder / FILE
     if not file.is_file():
@@ -166,23 +172,37 @@ def require_same_architecture(shape: Shape, folder: Path, chosen: Collection[str
         raise UserError(f"{key}: {error}") from error
     found, layers = differences(shape, fields), fields.get("num_hidden_layers")
     warnings = [f"{found.pop(name)}, as model.{name} asks" for name in chosen if name in found]
+    listed = [name for name in ROPE_KEYS if name in found and f"model.{name}" in allowed]
+    warnings += [f"{found.pop(name)}, as checkpoint.allow_changes asks" for name in listed]
     if list(found) == ["num_hidden_layers"] and isinstance(layers, int) and layers > shape.n_layers:
         warnings.append(f"only the first {shape.n_layers} of {layers} layers are loaded")
     elif found:
-        remedy = _remedy(folder, found) if fields.get("model_type") in _FAMILIES else "Change [model]"
+        remedy = (
+            _remedy(folder, found, allowed) if fields.get("model_type") in _FAMILIES else "Change [model]"
+        )
         raise UserError(f"{key}: {file} describes another model: {'; '.join(found.values())}. {remedy}")
     return f"{key}: {'; '.join(warnings)}" if warnings else ""
 
 
 def chosen_rope(model: ModelConfig) -> list[str]:
-    """Return the RoPE keys of [model] that the user has set."""
-    return [key for key in ROPE_KEYS if getattr(model, key)]
+    """Return the RoPE keys of [model] that the user has set. A value that ``model.hf_config`` supplies is no choice."""
+    supplied: dict[str, Any] = {}
+    if model.hf_config and model.hf_behavior != "0.9":
+        with suppress(UserError):  # a saved configuration does not need the file
+            supplied = model_settings(Path(model.hf_config))
+    return [key for key in ROPE_KEYS if getattr(model, key) not in (0, supplied.get(f"model.{key}"))]
 
 
-def _remedy(folder: Path, fields: Collection[str]) -> str:
+def how_to_allow(fields: Collection[str], allowed: Collection[str]) -> str:
+    """Return the advice for a user who changes these fields of the weights' config.json on purpose."""
+    names = [*allowed, *(f"model.{field}" for field in fields)]
+    return f"For a change on purpose, such as a longer context, set checkpoint.allow_changes = {json.dumps(names)}"
+
+
+def _remedy(folder: Path, fields: Collection[str], allowed: Collection[str]) -> str:
     remedy = f'Set model.hf_config = "{folder}"'
     if keys := [f"model.{key}" for key, field in _FIELDS.items() if field in fields and key not in ROPE_KEYS]:
         remedy += f" and do not override {', '.join(keys)}"
-    if keys := [f"model.{key}" for key in ROPE_KEYS if key in fields]:
-        remedy += f". To change RoPE on purpose, set {' and '.join(keys)}"
+    if keys := [key for key in ROPE_KEYS if key in fields]:
+        remedy += f". {how_to_allow(keys, allowed)}"
     return remedy

@@ -82,11 +82,15 @@ class ModelConfig:
     """Number of layers; 0 = the flavor's. Use fewer to try a large model's run on a small machine. More than the flavor has
     need a custom shape, which is any key from `hf_config` to `tie_embeddings`. None of these keys is in TorchTitan 0.2.2."""
     hf_config: Annotated[str, RunWide(ONE_MODEL)] = ""
-    """Hugging Face config.json of a dense causal language model, or its folder. For Llama and Qwen3, it supplies `name` and
-    all sizes that are not set. Any other model is built by `transformers` (docs/guides/models.md#other-architectures)."""
+    """Hugging Face config.json of a dense causal language model, or its folder. For a Llama or Qwen3 that TorchTitan can
+    build, it supplies `name` and all sizes that are not set. Any other model is built by `transformers`
+    (docs/guides/models.md#other-architectures)."""
     hf_fields: Annotated[str, RunWide(ONE_MODEL)] = ""
     """The content of that config.json for such another model, whose `name` is "transformers". `hf_config` sets it, and
     `init --sites` writes it, so that a machine without the model's folder can read the file."""
+    hf_behavior: Annotated[Literal["1.0", "0.9"], RunWide(ONE_MODEL)] = "1.0"
+    """A run that began before 1.0 keeps "0.9", so that it goes on as it began. Its model of `transformers` does not train
+    the embedding of `pad_token_id`, and is spared the checks that 1.0 added. Do not set it for a new run."""
     dim: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Hidden size; 0 = the flavor's."""
     n_heads: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
@@ -348,7 +352,8 @@ class CheckpointConfig:
     initial_load_ignore: list[str] = field(default_factory=list)
     """Tensors or modules of the initial weights to train without, such as "model.visual"; `*` matches any text."""
     allow_changes: list[str] = field(default_factory=list)
-    """Parts of the model's identity that may differ from the initial checkpoint's, such as "tokenizer.eos_token"."""
+    """Parts of the model's identity that may differ from the initial checkpoint's, such as "tokenizer.eos_token". For
+    Hugging Face weights, the fields that may differ from their config.json, such as "model.rope_scaling"."""
     initial_load_in_hf: bool = False
     """The initial checkpoint is in Hugging Face safetensors."""
     initial_load_in_hf_quantized: bool = False
