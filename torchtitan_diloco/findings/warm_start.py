@@ -25,13 +25,15 @@ from torchtitan_diloco.checkpoint.weight_files import (
     require_numbered_shards,
     safetensors_files,
 )
-from torchtitan_diloco.config.hf_config import chosen_rope, require_same_architecture
+from torchtitan_diloco.config.hf_config import chosen_rope
+from torchtitan_diloco.config.hf_fields import fields_of
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.branch import model_changes, rate_jump
 from torchtitan_diloco.findings.expected_tensors import hf_tensors, titan_tensors
 from torchtitan_diloco.planning.model_size import known_shape
+from torchtitan_diloco.titan.hf.initial_weights import require_own_config, saved_name
 
 _STATES = {"optimizer": "the optimizer's state", "train_state": "the step"}
 """What a checkpoint can give besides the weights. ``data.reading.branches`` reports on the data position."""
@@ -75,9 +77,14 @@ def _wanted(config: RunConfig, tensors: Callable[[Shape], Shapes]) -> Wanted:
 def _hf_findings(
     config: RunConfig, shape: Shape | None, folder: Path, tensors: Shapes | None
 ) -> Iterator[Finding]:
-    changes = require_same_architecture(shape, folder, chosen_rope(config.model)) if shape else ""
+    model = config.model
+    fields = fields_of(model) if tensors and model.hf_behavior != "0.9" else {}
+    allowed = config.checkpoint.allow_changes
+    changes = require_own_config(folder, shape, fields, chosen_rope(model), allowed) if shape else ""
     wanted = _wanted(config, hf_tensors)
-    dropped = match_safetensors(folder, replace(wanted, shapes=tensors or wanted.shapes)).warning
+    if tensors:
+        wanted = replace(wanted, shapes=tensors, saved_name=saved_name(model))
+    dropped = match_safetensors(folder, wanted).warning
     require_numbered_shards(Path(config.model.hf_assets_path))
     if changes:
         yield Finding(changes, "check [model] if that is not intended")

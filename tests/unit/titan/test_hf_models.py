@@ -73,6 +73,7 @@ def test_weights_that_transformers_loads_train_as_they_do_there(family, fields):
 def test_weights_under_the_names_of_the_modules_load_too():
     reference = write_run("exaone")
     reference.save_pretrained("model", save_original_format=False)
+    assert cli.dispatch(["validate", "run.toml"]) == 0
     require_same_step(reference)
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from tests.helpers.hf_models import SIZES, write_run
 from tests.helpers.team_project import train_island
+from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.hf.equivalence import effective_changes
 from torchtitan_diloco.titan.version import V04, V05
@@ -94,6 +95,8 @@ def test_the_job_refuses_a_siblings_window():
 def test_a_longer_context_needs_the_line_that_the_refusal_gives(family, changes, name):
     write_run(family)
     flags = (sibling(**changes), "--training.steps=1")
+    assert cli.dispatch(["validate", "run.toml", *flags]) == 2
+    assert cli.dispatch(["validate", "run.toml", *flags, f'--checkpoint.allow_changes=["model.{name}"]']) == 0
     with pytest.raises(UserError, match=rf'checkpoint.allow_changes = \["model.{name}"\]'):
         train_island(*flags)
     assert len(train_island(*flags, f'--checkpoint.allow_changes=["model.{name}"]')["logged"]) == 1
