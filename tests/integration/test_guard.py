@@ -36,8 +36,8 @@ def test_run_finishes_without_an_island_at_100_times_the_rate(tmp_path, corpus):
     config.write_text(config.read_text().replace("num_islands = 2", "num_islands = 3") + tables)
     with local_run(tmp_path, config, *SMALL.split(), "--semi_sync.guard.max_rejections=1") as run:
         assert run.end(360) == 1, run.output + run.errors
-    assert "island 2 has left the run and is not restarted: semi_sync.guard.max_rejections" in run.output
-    assert [run.state(island)["state"] for island in range(3)] == ["done", "done", "fatal"]
+    assert "island 2 has left the run and is not restarted: the guard rejects its progress" in run.output
+    assert [run.state(island)["state"] for island in range(3)] == ["done", "done", "resume"]
     assert len(run.incarnations(2)) == 1 and event_schema.problems(run.events(2)) == []
     assert [event["participants"] for event in run.events(0, "round")] == [[0, 1]] * 4
     assert [event["step"] for event in run.events(2, "outlier")] == [8], (

@@ -7,7 +7,9 @@ therefore takes a lower ``amend --lr-scale`` at once. The slot that merges its n
 import logging
 import math
 import os
+from collections import deque
 from collections.abc import Callable
+from itertools import pairwise
 
 from torchtitan_diloco.observe.events import ALL_REJECTED, AWAITS_CORRECTION
 from torchtitan_diloco.observe.requests import asked
@@ -46,7 +48,8 @@ class Corrections:
         self._resets = resets
         self._find = find
         self._first_scale = math.inf  # when this job joined
-        self._standing = 0  # the run's at the previous rejection, or when this job joined
+        self._joined_at = 0  # the run's standing then
+        self._standings: deque[int] = deque(maxlen=3)  # at this job's latest rejections
 
     def after_join(self) -> None:
         """Take a correction that has come while the island was away. Without any news, a requeued job stops again."""
@@ -56,10 +59,10 @@ class Corrections:
         if is_requeued:
             calls.wait(self._poll_hub)
         self._first_scale = loop.lr_scale()
-        self._standing = calls.ask(lambda session: session.state.standing)
+        self._joined_at = calls.ask(lambda session: session.state.standing)
         self.after_check()
         is_still_rejected = is_requeued and loop.rejected_scale
-        if is_still_rejected and self._standing <= calls.ask(lambda session: session.restored_standing):
+        if is_still_rejected and self._joined_at <= calls.ask(lambda session: session.restored_standing):
             self._stop("the run has not changed since the guard stopped this island")
 
     def _poll_hub(self) -> bool | None:
@@ -84,16 +87,20 @@ class Corrections:
         loop = self._loop
         loop.rejected_scale = max(loop.rejected_scale, loop.lr_scale())
         self._take_correction()
-        before = self._standing
-        self._standing = loop.session_calls.ask(lambda session: session.state.standing)
+        self._standings.append(loop.session_calls.ask(lambda session: session.state.standing))
         if not (may_exit and (error := loop.session_calls.ask(lambda session: session.guard.error()))):
             return
         # After a raise of the rate, the other islands may only take longer to fail.
-        if self._standing == before or loop.lr_scale() > self._first_scale:
+        if not self._are_others_merged() or loop.lr_scale() > self._first_scale:
             self._stop(loop.session_calls.ask(lambda session: session.guard.describe_rejections()))
             return
         loop.data.record_guard_exit()
         raise error
+
+    def _are_others_merged(self) -> bool:
+        """Return whether the run has advanced in each of the last two probations. One merge may be of older progress."""
+        standings = self._standings if len(self._standings) > 1 else [self._joined_at, *self._standings]
+        return all(before < after for before, after in pairwise(standings))
 
     def _take_correction(self) -> bool:
         """Use the requested scale until the run's is as low. Return whether it is below the one that was rejected."""
