@@ -6,6 +6,7 @@ from functools import cache
 from typing import Any
 
 import torch
+from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.checkpoint._storage_utils import _storage_setup
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import TensorProperties
@@ -39,6 +40,18 @@ def read_metadata(folder: str, setting: str) -> Any:
         raise UserError(
             f"{setting}: {folder}/.metadata cannot be read ({error}){'' if isinstance(error, OSError) else cause}"
         ) from error
+
+
+class RepeatedReader(FileSystemReader):
+    """A reader for many loads from one checkpoint. It unpickles the metadata, which grows with layers and ranks, once."""
+
+    def __init__(self, folder: str, setting: str) -> None:
+        """Raises UserError if the metadata is unreadable."""
+        super().__init__(folder)
+        self._metadata = read_metadata(folder, setting)
+
+    def read_metadata(self, *args: Any, **kwargs: Any) -> Any:
+        return self._metadata
 
 
 def first_failure(error: CheckpointException) -> tuple[int, str]:

@@ -44,7 +44,7 @@ class Export:
     """The folder to create. It appears only when the export is complete."""
     format: Annotated[
         Literal["dcp", "hf", "safetensors"] | None,
-        shown("{dcp,hf,safetensors}", "hf if that holds the whole model, otherwise safetensors"),
+        shown("{dcp,hf,safetensors}", "hf if transformers has the same model, otherwise safetensors"),
     ] = None
     """`dcp` writes a TorchTitan checkpoint. `hf` writes a Hugging Face model folder with the tokenizer. `safetensors` is
     like `hf`, but keeps TorchTitan's tensor names.

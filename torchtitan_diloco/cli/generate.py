@@ -3,20 +3,24 @@
 import logging
 import math
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import tyro
 
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
 from torchtitan_diloco.cli.export import AverageOption, is_export, select
-from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.titan.version import INSTALL_TRANSFORMERS
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.export.checkpoints import Checkpoint
 
 TOP_K = 50
 
@@ -27,7 +31,7 @@ class Generate:
 
     The command exports the model to $TMPDIR and runs it with `transformers`, on a GPU if there is one. For a large model or
     many prompts, export once and give that folder. Of the model's generation_config.json, only the special tokens apply.
-    A model or tokenizer of your own that `transformers` lacks runs as in training, without a key-value cache.
+    If that package is missing, or lacks the run's model or tokenizer, they run as in training, without a key-value cache.
     """
 
     run: Annotated[Path, tyro.conf.Positional, shown("RUN")]
@@ -64,46 +68,53 @@ def generate(options: Generate) -> str:
             raise UserError(
                 f"--average, --island and --step: {options.run} is an export of one model; leave them out"
             )
-        _require_transformers()
+        if find_spec("transformers") is None:
+            raise UserError(f"generate needs transformers; run `{INSTALL_TRANSFORMERS}` in the checkout")
         return _continue(options.run, options)
     chosen, config = select(options.run, None, options.island, options.step, False, options.average)
     if chosen.earlier:
         print(f"reading {chosen.describe()}", file=sys.stderr, flush=True)
-    record = chosen.record(tokenizer=False)
-    if is_user_base((record.config(chosen.folder, config) if record else config).job.base):
-        from torchtitan_diloco.titan import cpu
-
-        cpu.install()
-        from torchtitan_diloco.export.generate import continue_text
-
-        settings = (options.max_new_tokens, options.temperature, TOP_K, options.seed % (1 << 64))
-        with interruptible():
-            if (text := continue_text(chosen, config, options.prompt, *settings)) is not None:
-                return text
-    _require_transformers()
-    from torchtitan_diloco.export import export
-
-    with interruptible(), TemporaryDirectory(prefix="torchtitan-diloco-") as scratch:
-        folder = Path(scratch, "model")
-        for warning in export(chosen, config, folder, "hf", "float32").warnings:
-            print(f"warning: {warning}", file=sys.stderr)
-        return _continue(folder, options)
+    with interruptible():
+        return _continue_checkpoint(chosen, config, options)
 
 
-def _require_transformers() -> None:
-    if find_spec("transformers") is None:
-        raise UserError(f"generate needs transformers; run `{INSTALL_TRANSFORMERS}` in the checkout")
+def _continue_checkpoint(chosen: "Checkpoint", config: RunConfig, options: Generate) -> str:
+    """Use ``transformers``, which has a key-value cache, if an export is the trained model."""
+    from torchtitan_diloco.titan import cpu
+
+    cpu.install()
+    from torchtitan_diloco.export import write
+    from torchtitan_diloco.export.generate import continue_text
+    from torchtitan_diloco.export.hf_assets import NotForTransformers
+    from torchtitan_diloco.export.trained import TrainedModel
+
+    trained = TrainedModel.of(chosen, config)
+    is_described = trained.declared_shape().name or trained.config.model.hf_fields
+    if is_described and find_spec("transformers"):
+        with suppress(NotForTransformers), TemporaryDirectory(prefix="torchtitan-diloco-") as scratch:
+            folder = Path(scratch, "model")
+            for warning in write(chosen, trained, folder, "hf", "float32").warnings:
+                print(f"warning: {warning}", file=sys.stderr)
+            return _continue(folder, options)
+    settings = (options.max_new_tokens, options.temperature, TOP_K, options.seed % (1 << 64))
+    return continue_text(chosen, trained, options.prompt, *settings)
 
 
 def _continue(folder: Path, options: Generate) -> str:
     import torch
     import transformers
 
+    from torchtitan_diloco.data.preparing.tokenizer_files import read_config
+    from torchtitan_diloco.export.tokenizer import GENERIC_CLASS
+
     transformers.logging.disable_progress_bar()
     # It warns if a model with Llama 3.1's RoPE scaling declares a short context, which changes no output.
     transformers.logging.get_logger("transformers.modeling_rope_utils").setLevel(logging.ERROR)
+    # For some families, AutoTokenizer overrules the class that an export of an earlier release declares.
+    is_generic = read_config(folder / "tokenizer_config.json", "RUN").get("tokenizer_class") == GENERIC_CLASS
+    loader: Any = transformers.PreTrainedTokenizerFast if is_generic else transformers.AutoTokenizer
     try:
-        tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+        tokenizer = loader.from_pretrained(folder, trust_remote_code=False)
         model: Any = transformers.AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=False)
     except (OSError, ValueError) as error:
         raise UserError(

@@ -109,8 +109,8 @@ def main(argv: list[str]) -> int:
 
 
 def problems_of(resolved: Resolved) -> list[str]:
-    """Return the errors that loading does not find: those of the sites, the model, the corpora and the paths."""
-    return list(findings.errors_in(findings.check(resolved)))
+    """Return a sweep's errors that loading does not find: those of the sites, the model, the corpora and the paths."""
+    return list(findings.errors_in(findings.check(resolved, findings.SWEEP)))
 
 
 def _summary(config: RunConfig) -> Text:

@@ -17,7 +17,6 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from torchtitan_diloco.checkpoint.model_record import EXPORTED_BY
-from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES
 from torchtitan_diloco.export.model import Part
 
 SHARD_BYTES = 1 << 30
@@ -114,26 +113,3 @@ def write_dcp(
     (whole,) = cast([dict(blank)], dtype, kept)
     writer = _Shards(folder, {name: tensor.nbytes for name, tensor in whole.items()}, shard_bytes)
     dcp.save(whole, storage_writer=writer, planner=_LazyPlanner(iter(parts)), no_dist=True)
-
-
-def copy_assets(source: Path, folder: Path, dim: int, layers: int, vocabulary: int) -> str:
-    """Copy the tokenizer, and config.json if it matches the model size. Return a warning, or ""."""
-    for name in ASSETS:
-        if (source / name).is_file():
-            shutil.copyfile(source / name, folder / name)
-    for file in (source / MORE_TEMPLATES).glob("*.jinja"):
-        (folder / MORE_TEMPLATES).mkdir(exist_ok=True)
-        shutil.copyfile(file, folder / MORE_TEMPLATES / file.name)
-    try:
-        described = dict(json.loads((source / "config.json").read_bytes()))
-    except (OSError, ValueError, TypeError):
-        return (
-            f"transformers needs a config.json as well, and there is none in {source} (model.hf_assets_path)"
-        )
-    here = {"hidden_size": dim, "num_hidden_layers": layers, "vocab_size": vocabulary}
-    other = {key: described.get(key) for key in here if described.get(key) != here[key]}
-    if other:
-        differences = ", ".join(f"{key} {here[key]}, not {value}" for key, value in other.items())
-        return f"transformers needs a config.json as well, and the one in {source} describes another model ({differences})"
-    shutil.copyfile(source / "config.json", folder / "config.json")
-    return ""

@@ -1,4 +1,4 @@
-"""Continue a prompt with the user's own model and tokenizer, which ``transformers`` does not have."""
+"""Continue a prompt with the model and the tokenizer of training, where ``transformers`` does not have them."""
 
 from itertools import islice, takewhile
 
@@ -7,7 +7,6 @@ import torch
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint.model_record import trained_with_bos
 from torchtitan_diloco.config.own_tokenizer import own_tokenizer
-from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
@@ -18,18 +17,14 @@ from torchtitan_diloco.titan.scoring import Scorer
 
 def continue_text(
     checkpoint: Checkpoint,
-    config: RunConfig,
+    trained: TrainedModel,
     prompt: str,
     tokens: int,
     temperature: float,
     top_k: int,
     seed: int,
-) -> str | None:
-    """Return the prompt and at most ``tokens`` more, or None if ``transformers`` can run the model. Raises UserError."""
-    trained = TrainedModel.of(checkpoint, config)
-    is_described = trained.declared_shape().name or trained.config.model.hf_fields
-    if is_described and not trained.not_in_transformers() and trained.model.fits_hf():
-        return None
+) -> str:
+    """Return the prompt and at most ``tokens`` more. Raises UserError."""
     config = trained.config
     folder = resolve(config.model.hf_assets_path)
     if own_tokenizer(config) and not trained.has_sources:

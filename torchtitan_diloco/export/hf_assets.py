@@ -1,21 +1,37 @@
-"""Write the tokenizer and configs that ``transformers`` needs beside exported weights."""
+"""Write the tokenizer and configs that ``transformers`` needs beside exported weights, and check them with it."""
 
 import json
+import shutil
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, load_tokenizer, open_tokenizer
-from torchtitan_diloco.data.preparing.tokenizer_files import read_config
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, open_tokenizer
+from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES, read_config
 from torchtitan_diloco.data.reading.chat_template import ChatTemplate
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.export.formats import copy_assets
-from torchtitan_diloco.export.tokenizer import SETTING, token_ids, write_tokenizer
+from torchtitan_diloco.export.special_ids import special_ids
+from torchtitan_diloco.export.tokenizer import SETTING, pin_tokenizer_class, prompt_prefix, write_tokenizer
 
-_SPECIAL = ("bos_token", "eos_token", "pad_token")
 _LENGTH = "max_position_embeddings"
+_GENERATION = "generation_config.json"
+
+
+class NotForTransformers(UserError):
+    """An export in Hugging Face's format would not be the trained model.
+
+    Attributes:
+        key: The setting with which a new run can avoid that, and ``remedy`` says how. Both are empty if none can.
+    """
+
+    def __init__(self, reason: str, key: str = "", remedy: str = "") -> None:
+        super().__init__(f"--format: {reason}; give --format safetensors, or dcp")
+        self.reason = reason
+        self.key = key
+        self.remedy = remedy
 
 
 def write_assets(
@@ -26,56 +42,124 @@ def write_assets(
     add_bos: bool | None = True,
     chat: bool = False,
     own_fields: dict[str, Any] | None = None,
+    from_scratch: bool = False,
 ) -> list[str]:
     """Write the tokenizer and the configs. Outside Llama and Qwen, config.json must come from ``source``. Return notes.
 
-    ``add_bos``: training started each document with the tokenizer's BOS token, if it has one. ``chat``: it was on
-    conversations, so generation also stops at the token that ends their answers. ``own_fields`` is the config.json of a
-    model that ``transformers`` has built.
+    Args:
+        add_bos: Training started each document with the tokenizer's BOS token, if it has one.
+        chat: It was on conversations, so generation also stops at the token that ends their answers.
+        own_fields: The config.json of a model that ``transformers`` has built.
+        from_scratch: The weights have seen no longer sequence than that of ``shape``.
+
+    Raises:
+        NotForTransformers: ``transformers`` would load another model or tokenizer from these files.
     """
-    lacking = copy_assets(source, folder, shape.dim, shape.n_layers, shape.vocab_size)
-    original, target = source / hf_config.FILE, folder / hf_config.FILE
-    fields = _optional(original)
-    notes = []
-    if not own_fields and (found := hf_config.differences(shape, fields)):
-        target.unlink(missing_ok=True)
-        notes.append(f"{original} describes another model and was not copied: {'; '.join(found.values())}")
-    if own_fields:
-        precision = {name: dtype for name in ("dtype", "torch_dtype") if name in own_fields} or {
-            "dtype": dtype
-        }
-        target.write_text(json.dumps(own_fields | precision, indent=2) + "\n")
-    elif shape.name:
-        document = hf_config.describe(shape) | _token_ids(source, fields) | {"torch_dtype": dtype}
-        target.write_text(json.dumps(document, indent=2) + "\n")
-    elif lacking:
-        notes.append(lacking)
-    elif target.is_file():
-        _lengthen(target, shape.max_seq_len)
-    if not source.is_dir():
-        notes.append(f"without a tokenizer, because there is no folder {source} (model.hf_assets_path)")
-        return notes
-    try:
-        trained = CorpusTokenizer(source)
-    except UserError as error:
-        return [*notes, f"the tokenizer files are copied as they are: {error}"]
-    length = _optional(target).get(_LENGTH) or shape.max_seq_len
-    notes += write_tokenizer(trained, folder, add_bos, length)
-    inherited = _token_ids(source, fields)
-    for file in (folder / "generation_config.json", *([target] if target.is_file() else [])):
-        declared = inherited | read_config(file, SETTING)
-        ids = token_ids(trained, declared, _end_of_turn(source) if chat else None)
-        if length and "max_length" in declared:
-            declared["max_length"] = length
-        file.write_text(json.dumps(declared | ids, indent=2) + "\n")
+    check = _checker()
+    notes = [] if check else ["the export was not checked with transformers, which is not installed"]
+    fields = own_fields or _native_fields(source, shape, notes)
+    _copy_tokenizer(source, folder)
+    trained = _trained_tokenizer(source, notes)
+    generation = read_config(folder / _GENERATION, SETTING) if trained else {}
+    declared = [generation, fields, _optional(source / hf_config.FILE)]
+    end_of_turn = _end_of_turn(source) if trained and chat else None
+    ids = special_ids(trained, declared, shape.vocab_size, end_of_turn) if trained else {}
+    if fields:
+        precisions = [name for name in ("dtype", "torch_dtype") if name in fields] or ["torch_dtype"]
+        fields = fields | ids | dict.fromkeys(precisions, dtype)
+        if own_fields or not shape.name:
+            fields = _as_trained(fields, shape.max_seq_len, from_scratch, check)
+        _write(folder / hf_config.FILE, fields)
+    length = fields.get(_LENGTH, 0)
+    if trained:
+        notes += write_tokenizer(trained, folder, add_bos, length or shape.max_seq_len)
+        if length and "max_length" in generation:
+            generation["max_length"] = length
+        _write(folder / _GENERATION, generation | ids)
+    if check and fields and not check.causal_class(fields):
+        notes.append(f"{hf_config.FILE} was not checked, because {check.VERSION} does not have its model")
+    elif check and fields and (reason := check.config_difference(folder, length, ids)):
+        raise NotForTransformers(reason, "model", f"correct [model], or that file in {source}")
+    if check and trained:
+        notes += _require_same_tokenizer(check, folder, trained, add_bos)
     return notes
 
 
-def _lengthen(file: Path, length: int) -> None:
-    """Raise the context length in a copied config.json. With a RoPE scaling, transformers may derive its factor from it."""
+def _checker() -> ModuleType | None:
+    """Return the module ``hf_check``, or None if this machine has no usable ``transformers``."""
+    try:
+        from torchtitan_diloco.export import hf_check
+    except ImportError:
+        return None
+    return hf_check
+
+
+def _native_fields(source: Path, shape: Shape, notes: list[str]) -> dict[str, Any]:
+    """Return the config.json for a model of TorchTitan; empty if there is none. Add the reason to ``notes``."""
+    file = source / hf_config.FILE
     fields = _optional(file)
-    if 0 < fields.get(_LENGTH, 0) < length and not fields["rope_scaling"]:
-        file.write_text(json.dumps(read_config(file, SETTING) | {_LENGTH: length}, indent=2) + "\n")
+    sizes = {"hidden_size": shape.dim, "num_hidden_layers": shape.n_layers, "vocab_size": shape.vocab_size}
+    if differences := hf_config.differences(shape, fields):
+        notes.append(f"{file} describes another model and was not copied: {'; '.join(differences.values())}")
+    if shape.name:
+        return hf_config.describe(shape)
+    if differences or not sizes.items() <= fields.items():
+        notes.append(
+            f"transformers needs a config.json as well, and {source} ({SETTING}) has none for this model"
+        )
+        return {}
+    return read_config(file, SETTING)
+
+
+def _as_trained(
+    fields: dict[str, Any], length: int, from_scratch: bool, check: ModuleType | None
+) -> dict[str, Any]:
+    """Correct what a config.json says of its original weights: their class, quantization and context length."""
+    fields = {name: value for name, value in fields.items() if name != "quantization_config"}
+    name = check.causal_class(fields) if check else None
+    if name:
+        fields["architectures"] = [name]
+    declared = fields.get(_LENGTH)
+    if not (declared and length) or length == declared or (length < declared and not from_scratch):
+        return fields
+    changed = fields | {_LENGTH: length}
+    if check and name:
+        return changed if check.encodes_positions_alike(fields, changed) else fields
+    return fields if fields.get("rope_scaling") or fields.get("rope_parameters") else changed
+
+
+def _copy_tokenizer(source: Path, folder: Path) -> None:
+    for name in ASSETS:
+        if (source / name).is_file():
+            shutil.copyfile(source / name, folder / name)
+    for file in (source / MORE_TEMPLATES).glob("*.jinja"):
+        (folder / MORE_TEMPLATES).mkdir(exist_ok=True)
+        shutil.copyfile(file, folder / MORE_TEMPLATES / file.name)
+
+
+def _trained_tokenizer(source: Path, notes: list[str]) -> CorpusTokenizer | None:
+    """Return the tokenizer of training, or add to ``notes`` why there is none."""
+    if not source.is_dir():
+        notes.append(f"without a tokenizer, because there is no folder {source} ({SETTING})")
+        return None
+    try:
+        return CorpusTokenizer(source)
+    except UserError as error:
+        notes.append(f"the tokenizer files are copied as they are: {error}")
+        return None
+
+
+def _require_same_tokenizer(
+    check: ModuleType, folder: Path, trained: CorpusTokenizer, add_bos: bool | None
+) -> list[str]:
+    """Pin the tokenizer's class if ``AutoTokenizer`` gives other ids without that. Return notes."""
+    prefix = prompt_prefix(trained, add_bos)
+    if not (unpinned := check.tokenizer_difference(folder, trained, prefix)):
+        return []
+    file = pin_tokenizer_class(folder)
+    if reason := check.tokenizer_difference(folder, trained, prefix):
+        raise NotForTransformers(reason, SETTING, "correct the tokenizer's files, or choose another")
+    return [f"keep {file.name} and the auto_map in tokenizer_config.json. Without them, {unpinned}"]
 
 
 def _end_of_turn(source: Path) -> int | None:
@@ -91,15 +175,5 @@ def _optional(file: Path) -> dict[str, Any]:
         return {}
 
 
-def _token_ids(source: Path, fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the special token ids from the tokenizer's own config.json, else from its settings."""
-    ids = {f"{name}_id": fields.get(f"{name}_id") for name in _SPECIAL}
-    if (source / "tokenizer.json").is_file():
-        tokenizer = load_tokenizer(source / "tokenizer.json", "model.hf_assets_path")
-        settings = _optional(source / "tokenizer_config.json")
-        for name in _SPECIAL:
-            if ids[f"{name}_id"] is None and (token := settings.get(name)):
-                ids[f"{name}_id"] = tokenizer.token_to_id(
-                    token["content"] if isinstance(token, dict) else token
-                )
-    return ids
+def _write(file: Path, fields: dict[str, Any]) -> None:
+    file.write_text(json.dumps(fields, indent=2) + "\n")

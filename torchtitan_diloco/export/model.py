@@ -8,7 +8,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from torchtitan_diloco.checkpoint.commit_marker import broken
-from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
+from torchtitan_diloco.checkpoint.dcp_metadata import RepeatedReader
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Anchors, Checkpoint
@@ -129,24 +129,16 @@ class BlankModel:
 
     def loaded(self, checkpoint: Checkpoint) -> Iterator[Part]:
         """Yield the island's saved parameters block by block, for checkpoints without anchors."""
-        stored_keys(str(checkpoint.folder), "RUN")
+        reader = RepeatedReader(str(checkpoint.folder), "RUN")
         for prefix, block in self._blocks():
             part = {n: torch.empty_like(self.blank[n], device="cpu") for n in block.state_dict(prefix=prefix)}
             stored = self.stored(part)
-            dcp.load(stored, checkpoint_id=str(checkpoint.folder), no_dist=True)
+            dcp.load(stored, storage_reader=reader, no_dist=True)
             yield self._format.restore(stored, part) if V04 else stored
 
     def adapter(self) -> Any:
         """Return a fresh instance of TorchTitan's Hugging Face state dict adapter."""
-        if self.spec.state_dict_adapter is None:
-            raise UserError(
-                "--format: this model has no state_dict_adapter; give --format safetensors, or dcp"
-            )
         return self.spec.state_dict_adapter(self.architecture, None)
-
-    def fits_hf(self) -> bool:
-        """Return whether Hugging Face's format has a name for every tensor of the model."""
-        return self.spec.state_dict_adapter is not None and not any(self.without_hf_name())
 
     def buffers(self) -> Part:
         """Return the entries of ``blank`` that are buffers."""

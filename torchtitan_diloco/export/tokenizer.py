@@ -3,7 +3,6 @@
 import json
 import shutil
 from pathlib import Path
-from typing import Any
 
 from tokenizers import Tokenizer, processors
 
@@ -15,9 +14,26 @@ from torchtitan_diloco.data.preparing.tokenizer import (
     load_tokenizer,
     tokenizer_sha256,
 )
-from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, read_config
+from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, read_config, token_text
 
 SETTING = "model.hf_assets_path"
+GENERIC_CLASS = "PreTrainedTokenizerFast"
+"""The class that follows tokenizer.json. A family's own class may replace its normalizer and pre-tokenizer."""
+
+_PINNED_CLASS = f'''"""The tokenizer exactly as tokenizer.json describes it. Loading it does not need trust_remote_code."""
+
+from transformers import {GENERIC_CLASS}
+
+
+class TrainedTokenizer({GENERIC_CLASS}):
+    pass
+'''
+
+
+def prompt_prefix(trained: CorpusTokenizer, add_bos: bool | None) -> list[int]:
+    """Return the ids before a prompt's text. See `write_tokenizer` for ``add_bos``."""
+    before, _ = special_ids_around(Tokenizer.from_str(trained.to_json()))
+    return {True: [*trained.prefix, *before], False: [], None: before}[add_bos]
 
 
 def write_tokenizer(
@@ -30,7 +46,7 @@ def write_tokenizer(
     """
     tokenizer = Tokenizer.from_str(trained.to_json())
     before, after = special_ids_around(tokenizer)
-    prefix = {True: [*trained.prefix, *before], False: [], None: before}[add_bos]
+    prefix = prompt_prefix(trained, add_bos)
     # After a prompt that ends with EOS, the model would start another document.
     file = folder / "tokenizer.json"
     saved = load_tokenizer(file, SETTING) if file.is_file() else None
@@ -51,12 +67,17 @@ def write_tokenizer(
         key: length for key in ("model_max_length", "max_length", "max_len") if length and key in settings
     }
     settings |= {
-        # A model's own class may replace the normalizer and pre-tokenizer of tokenizer.json.
-        "tokenizer_class": "PreTrainedTokenizerFast",
+        "tokenizer_class": GENERIC_CLASS,
         "model_input_names": ["input_ids", "attention_mask"],
         "eos_token": settings.get("eos_token") or tokenizer.id_to_token(trained.eos_id),
     }
     (folder / "tokenizer_config.json").write_text(json.dumps(settings, indent=2) + "\n")
+    if older := read_config(folder / "special_tokens_map.json", SETTING):
+        # transformers may prefer this file, whereas training prefers tokenizer_config.json.
+        names = [name for name in ("bos_token", "eos_token") if name in older and settings.get(name)]
+        if stale := [name for name in names if token_text(older[name]) != token_text(settings[name])]:
+            older |= {name: token_text(settings[name]) for name in stale}
+            (folder / "special_tokens_map.json").write_text(json.dumps(older, indent=2) + "\n")
     if (exported := tokenizer_sha256(folder)) != trained.sha256:
         (copy := folder / TRAINING_COPY).mkdir()
         for name in TOKENIZER_FILES:
@@ -71,17 +92,18 @@ def write_tokenizer(
     ]
 
 
-def token_ids(
-    trained: CorpusTokenizer, declared: dict[str, Any], end_of_turn: int | None = None
-) -> dict[str, Any]:
-    """Return the BOS and EOS fields of a config. Stop tokens in ``declared`` remain, such as a chat's end of turn."""
-    stops = declared.get("eos_token_id")
-    stops = stops if isinstance(stops, list) else [] if stops is None else [stops]
-    stops = list(dict.fromkeys([*stops, trained.eos_id, *([] if end_of_turn is None else [end_of_turn])]))
-    return {
-        "bos_token_id": declared.get("bos_token_id") if trained.bos_id is None else trained.bos_id,
-        "eos_token_id": stops if len(stops) > 1 else stops[0],
-    }
+def pin_tokenizer_class(folder: Path) -> Path:
+    """Keep ``AutoTokenizer`` from replacing the declared class by the family's, and return the file that this adds.
+
+    It does so for some families, unless the tokenizer has an ``auto_map``. The class named there is used only with
+    ``trust_remote_code``, and equals the declared one.
+    """
+    file = folder / "tokenization_trained.py"
+    file.write_text(_PINNED_CLASS)
+    settings = read_config(folder / "tokenizer_config.json", SETTING)
+    settings["auto_map"] = {"AutoTokenizer": [None, f"{file.stem}.TrainedTokenizer"]}
+    (folder / "tokenizer_config.json").write_text(json.dumps(settings, indent=2) + "\n")
+    return file
 
 
 def _start_with(tokenizer: Tokenizer, prefix: list[int]) -> Tokenizer:

@@ -3,23 +3,35 @@
 import re
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import LONGEST_SEQUENCE, ModelRecord, describe_changes
+from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.checkpoint.model_record import (
+    LONGEST_SEQUENCE,
+    ModelRecord,
+    describe_changes,
+    trained_with_bos,
+)
 from torchtitan_diloco.config.own_tokenizer import own_tokenizer
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS, Shape
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
+from torchtitan_diloco.data.reading.context_length import longest_sequence
+from torchtitan_diloco.data.tokens.listing import only_token_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint
+from torchtitan_diloco.export.hf_assets import NotForTransformers, write_assets
 from torchtitan_diloco.export.model import BlankModel
 from torchtitan_diloco.outer.identity import Identity, changed, identity_in
+from torchtitan_diloco.outer.merge.registry import BUFFERS
 from torchtitan_diloco.titan.api import Module
 from torchtitan_diloco.titan.identity import architecture, tokenizer_identity
 from torchtitan_diloco.titan.own_classes import overridden, own_classes
 from torchtitan_diloco.titan.shape import shape_of
+from torchtitan_diloco.titan.warm_start import some
 from torchtitan_diloco.units import first_names
 
 _INITIALIZER = re.compile(r"_?init_\w+|reset_parameters")
@@ -33,12 +45,14 @@ class TrainedModel:
     Attributes:
         record: None for earlier releases, whose model comes from the given configuration.
         identity: Empty if it is unknown. The milestones of an earlier hub can have one without a record.
+        longest: The longest sequence that the weights have seen, in tokens; None if that is unknown.
     """
 
     config: RunConfig
     model: BlankModel
     record: ModelRecord | None
     identity: Identity
+    longest: int | None
 
     @classmethod
     def of(cls, checkpoint: Checkpoint, given: RunConfig) -> "TrainedModel":
@@ -56,7 +70,12 @@ class TrainedModel:
             raise UserError(
                 f"RUN: {checkpoint.folder} holds another model: {describe_changes(names, identity, now)}; {remedy}"
             )
-        return cls(config, model, record, identity)
+        return cls(config, model, record, identity, record.settings.get(LONGEST_SEQUENCE) if record else None)
+
+    @classmethod
+    def planned(cls, config: RunConfig, model: BlankModel) -> "TrainedModel":
+        """Return the model that a run will have trained."""
+        return cls(config, model, None, {}, longest_sequence(config))
 
     @property
     def has_sources(self) -> bool:
@@ -72,21 +91,61 @@ class TrainedModel:
         shape = shape_of(self.model.spec.model)
         if self._own_computation():  # only the user's own config.json can describe it
             shape = replace(shape, name="")
-        trained = self.record.settings.get(LONGEST_SEQUENCE) if self.record else None
-        is_chosen = self.config.model.max_seq_len and not self.config.model.hf_config
-        return replace(shape, max_seq_len=trained) if trained and not is_chosen else shape
+        return replace(shape, max_seq_len=self._trained_length or shape.max_seq_len)
 
-    def not_in_transformers(self) -> str:
-        """Say why ``transformers`` would compute something else than the trained model, or return ""."""
-        if not is_user_base(self.config.job.base):
-            return ""
+    @property
+    def _trained_length(self) -> int | None:
+        is_chosen = self.config.model.max_seq_len and not self.config.model.hf_config
+        return None if is_chosen else self.longest
+
+    def adds_bos(self) -> bool | None:
+        """Return whether the exported tokenizer must start a text with BOS; None leaves that to the tokenizer."""
+        if (bos := trained_with_bos(self.record, self.config)) is not None:
+            return bos
+        settings = self.record.settings if self.record else {}
+        return None if settings.get("pretokenized", only_token_files(self.config)) else True
+
+    def describe(self, folder: Path, dtype: str) -> list[str]:
+        """Write and check all files of a Hugging Face export but the weights. Return notes.
+
+        Raises:
+            NotForTransformers: ``transformers`` would compute something else than the trained model.
+        """
+        self._require_hf_architecture()
+        return write_assets(
+            resolve(self.config.model.hf_assets_path),
+            folder,
+            self.declared_shape(),
+            dtype,
+            add_bos=self.adds_bos(),
+            chat=self.identity.get("training.chat_encoding") == "transformers",
+            own_fields=getattr(self.model.architecture, "hf_fields", None),
+            from_scratch=bool(self._trained_length),
+        )
+
+    def _require_hf_architecture(self) -> None:
         if not self.has_sources and (name := own_tokenizer(self.config)):
-            return f"the model was trained with the tokenizer {name}, which transformers does not have"
+            raise NotForTransformers(
+                f"the model was trained with the tokenizer {name}, which transformers does not have"
+            )
         adapter = self.model.spec.state_dict_adapter
         # With an adapter of their own, users state which model of Hugging Face's theirs is.
         if (parts := self._own_computation()) and not (adapter and own_classes(adapter)):
-            return f"the model differs from every architecture of transformers that is known here, in {first_names(parts, 3)}"
-        return ""
+            raise NotForTransformers(
+                "the model differs from every architecture of transformers that is known here, in "
+                f"{first_names(parts, 3)}"
+            )
+        if adapter is None:
+            raise NotForTransformers("this model has no state_dict_adapter")
+        parameters, buffers = self.model.without_hf_name()
+        if lost := parameters or [name for name in buffers if BUFFERS not in name]:
+            raise NotForTransformers(f"TorchTitan has no Hugging Face name for {some(lost)} of this model")
+        if buffers:
+            raise NotForTransformers(
+                "this family has no routing bias in transformers, which would send tokens to other experts",
+                "model.expert_bias",
+                "set it to false to train without load balancing",
+            )
 
     def _own_computation(self) -> list[str]:
         """Name the modules and settings by which the user's model may compute something else than its family."""

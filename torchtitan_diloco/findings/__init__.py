@@ -50,6 +50,7 @@ _BEFORE_A_JOB = (
 """The checks that are left to the command that queues or starts a job, or to the job itself."""
 
 VALIDATE = Purpose(stops_at=checks.ALL, may_import_torch=True, may_connect=True)
+SWEEP = replace(VALIDATE, skips=(checks.hf_export,))
 RUN = Purpose(
     stops_at=(*_FATAL_ANYWHERE, checks.software, checks.corpora, checks.callbacks),
     skips=(checks.sites, *_BEFORE_A_JOB),
@@ -64,6 +65,7 @@ SUBMIT = Purpose(
         checks.corpus_options,
         checks.callbacks,
         checks.stored_run,
+        checks.hf_export,
     ),
     skips=(checks.hub_files,),
     may_import_torch=True,
@@ -133,7 +135,7 @@ def _apply(one: Check, subject: Subject, purpose: Purpose) -> Iterator[Finding]:
     except UserError as error:
         yield Finding.of(error).with_severity(worst)
     except Exception as error:
-        if purpose is VALIDATE:
+        if purpose in (VALIDATE, SWEEP):
             raise
         # A defect in a check must not stop a run that can train.
         yield Finding(

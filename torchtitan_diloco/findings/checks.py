@@ -31,10 +31,12 @@ from torchtitan_diloco.data.reading.checks import (
     unprepared_sources,
 )
 from torchtitan_diloco.errors import Absent, Finding, UserError
+from torchtitan_diloco.findings.hf_export import export_findings, is_worth_importing
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
 from torchtitan_diloco.net.reachability import ADDRESS_FILE, NO_SPOOL_FOLDER, moved_address, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
+from torchtitan_diloco.outer.defaults import Source
 from torchtitan_diloco.planning.batches import estimated_shares, share_warnings
 from torchtitan_diloco.planning.epochs import epoch_warnings, estimated_island_tokens, source_uses
 from torchtitan_diloco.planning.length import estimated_clock_warnings
@@ -245,6 +247,18 @@ def initial_weights(run: Subject) -> Iterator[str]:
             yield from warm_start_findings(with_cooldown(view), run.model.shape(), run.model.hf_tensors())
 
 
+def hf_export(run: Subject) -> Iterator[str]:
+    """Try the export for ``transformers``. That stops only a run that has yet to begin, at a site that may begin it."""
+    view = run.views[0]
+    if not (run.may_import_torch and view.job.require_hf_export and view.checkpoint.enable):
+        return
+    is_joining = run.is_one_island and view.lighthouse.first_island not in (None, view.island.id)
+    is_new = not is_joining and run.resolved.defaults.source is not Source.RUN
+    if run.model.is_built or (is_new and is_worth_importing(view, run.model, any(map(is_queued, run.views)))):
+        for finding in export_findings(view, run.model):
+            yield finding if is_new or finding.severity != "error" else finding.with_severity("warning")
+
+
 def estimates(run: Subject) -> Iterator[str]:
     """Check the merge's cost, the islands' shares and the sources' epochs, at the speeds that `plan` assumes."""
     config = run.resolved.config
@@ -282,6 +296,7 @@ ALL: tuple[Check, ...] = (
     branch,
     initial_weights,
     stored_run,
+    hf_export,
     estimates,
 )
 """In the order in which they run. `software` builds the model for the two that follow it."""

@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from dataclasses import replace
 
 from torchtitan_diloco.config.load import Resolved, load_again
 from torchtitan_diloco.config.parsing.islands import island_configs
@@ -35,4 +36,6 @@ def with_defaults_of_hub(resolved: Resolved, *, needs_token: bool = True) -> Res
     theirs = RunDefaults()
     with suppress(ConnectionError, UserError, KeyError):  # the checks report a hub that does not answer
         theirs = RunDefaults(fetch_terms(config)["terms"]["defaults"], Source.RUN)
-    return load_again(resolved, theirs) if resolved.defaults.yields_to(theirs) else resolved
+    if resolved.defaults.yields_to(theirs):
+        return load_again(resolved, theirs)
+    return replace(resolved, defaults=resolved.defaults.as_begun()) if theirs.values else resolved

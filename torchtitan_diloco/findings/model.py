@@ -30,6 +30,14 @@ class ModelFacts:
         if not self._catalog_suffices():
             self._built = blank_model(self._config)
 
+    @property
+    def is_built(self) -> bool:
+        return self._built is not None
+
+    def blank(self) -> "BlankModel":
+        """Return the model on the meta device, even if the catalog describes it. Raises UserError."""
+        return self._built or blank_model(self._config)
+
     def shape(self) -> Shape | None:
         """Return the shape, if it is known. Raises UserError if [model] describes an impossible one."""
         if self._built is not None:

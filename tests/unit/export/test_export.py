@@ -422,8 +422,8 @@ def test_experts_that_torchtitan_does_not_know_at_hugging_face_are_not_lost_in_s
     assert small.export(tmp_path / "out", "--format", "hf") == 2
     assert "has no Hugging Face name for layers.0.moe.routed_experts" in capsys.readouterr().err
     monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: lost["qwen3"])
-    assert small.export(tmp_path / "out", "--format", "hf") == 0
-    assert "note: without layers.0.moe.expert_bias_E and 1 more, which Hugging" in capsys.readouterr().out
+    assert small.export(tmp_path / "out", "--format", "hf") == 2
+    assert "has no routing bias in transformers" in capsys.readouterr().err
 
 
 def test_the_default_format_is_hf_unless_that_would_lose_a_tensor(

@@ -76,11 +76,11 @@ def test_an_edited_export_is_another_tokenizer(tmp_path: Path) -> None:
     assert tokenizer_sha256(folder) != tokenizer_sha256(tmp_path / "source")
 
 
-def test_generation_keeps_its_settings_and_also_stops_at_the_trained_end(tmp_path: Path) -> None:
+def test_generation_keeps_its_settings_and_stops_at_the_trained_end(tmp_path: Path) -> None:
     source = save_tokenizer(tmp_path / "source", BOTH)
     (source / "generation_config.json").write_text('{"bos_token_id": 5, "eos_token_id": 7, "top_k": 3}')
     written = json.loads((exported(source) / "generation_config.json").read_text())
-    assert written.items() >= {"bos_token_id": 0, "eos_token_id": [7, 1], "top_k": 3}.items()
+    assert written.items() >= {"bos_token_id": 0, "eos_token_id": 1, "top_k": 3}.items()
 
 
 def test_no_bos_is_added_if_the_loader_added_none(tmp_path: Path) -> None:

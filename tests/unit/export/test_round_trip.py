@@ -114,16 +114,21 @@ def test_rope_theta_of_loaded_weights_changes_only_if_it_is_set(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bias", ["true", "false"])
-def test_experts_export_exactly_or_with_a_warning(tmp_path: Path, bias: str, capsys) -> None:
+def test_experts_export_exactly_or_are_refused(tmp_path: Path, bias: str, capsys) -> None:
     file = round_trip.write_config(tmp_path, tmp_path, islands=1)
     lines = [line for line in file.read_text().splitlines() if not line.startswith(("model", "checkpoint"))]
     model = f'model = {{name = "qwen3", flavor = "debugmodel_moe", n_layers = 1, expert_bias = {bias}}}'
     file.write_text("\n".join([*lines, model, "checkpoint.enable = true"]))
     with tiny.single_rank():
         train_in_float32(run=str(tmp_path), overrides=[])
-    assert cli.dispatch(f"export {tmp_path}/run --config {file} --to {tmp_path}/hf --format hf".split()) == 0
-    error = abs(round_trip.transformers_loss(tmp_path / "hf", file) - validations(tmp_path / "run")[4])
-    assert (error > 1e-5) == ("model.expert_bias = false" in capsys.readouterr().out) == (bias == "true")
+    code = cli.dispatch(f"export {tmp_path}/run --config {file} --to {tmp_path}/hf --format hf".split())
+    if bias == "true":
+        assert code == 2 and "no routing bias" in capsys.readouterr().err and not (tmp_path / "hf").exists()
+    else:
+        loss = round_trip.transformers_loss(tmp_path / "hf", file)
+        assert loss == pytest.approx(validations(tmp_path / "run")[4], abs=1e-5)
+    generate = f"generate {tmp_path}/run --prompt And --max-new-tokens 2"
+    assert cli.dispatch(generate.split()) == 0 and "warning" not in capsys.readouterr().err
     shutil.rmtree(tmp_path)
 
 

@@ -103,7 +103,8 @@ def test_a_run_from_scratch_resumes_and_transformers_loads_its_export(family, ca
     assert hf_models.held_out_loss("export") == pytest.approx(validated, abs=1e-5)
     assert exported("export").keys() == exported("moved").keys()
     written = json.loads(Path("export/config.json").read_text())
-    assert {name for name in original if written[name] != original[name]} <= {"bos_token_id", "eos_token_id"}
+    changed = {name for name in original if written[name] != original[name]}
+    assert changed <= {"bos_token_id", "eos_token_id", "pad_token_id", "max_position_embeddings"}
 
 
 @pytest.mark.parametrize(

@@ -82,6 +82,7 @@ OURS = (
     "checkpoint.initial_load_amendments",
     "checkpoint.initial_load_ignore",
     "validation.sequences",
+    "job.require_hf_export",
 )
 """Read by our own code."""
 UNUSED = {"job.description"}

@@ -59,6 +59,9 @@ class JobConfig:
     callbacks: Annotated[list[str], FUNCTION_NAMES] = field(default_factory=list)
     """Functions, as "my_module:my_function", that receive each event of the island in a separate process
     (docs/guides/python.md#callbacks). They can change between jobs. Not in TorchTitan 0.2.2."""
+    require_hf_export: bool = True
+    """`validate` and `slurm submit` refuse a new run whose settings rule out an export for `transformers`
+    (docs/reference/evaluation.md#the-export-check). Not in TorchTitan 0.2.2."""
 
 
 @dataclass(kw_only=True, slots=True)

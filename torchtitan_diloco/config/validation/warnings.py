@@ -68,12 +68,11 @@ def _expert_notes(config: RunConfig) -> list[Finding]:
             )
         ]
     shape = flavor_shape(model.name, model.flavor) if model.name in ("qwen3", "gpt_oss") else None
-    if shape is None or not shape.experts:
+    if shape is None or not shape.experts or not config.job.require_hf_export:
         return []
     return [
         Finding(
-            f"model.expert_bias: Hugging Face's {model.name} has no routing bias, so `export --format hf` will change the "
-            "model's outputs",
+            f"model.expert_bias: Hugging Face's {model.name} has no routing bias, so `export --format hf` will be refused",
             "set it to false to train without one",
             severity="note",
         )
