@@ -14,6 +14,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, Genera
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
+from torchtitan_diloco.export.tokenizer import backend_of
 
 VERSION = f"transformers {transformers.__version__}"
 
@@ -93,8 +94,7 @@ def tokenizer_difference(folder: Path, trained: CorpusTokenizer, prefix: Sequenc
 
 
 def _encoding_difference(loaded: Any, trained: CorpusTokenizer, prefix: Sequence[int]) -> str:
-    ours = Tokenizer.from_str(trained.to_json())
-    ours.encode_special_tokens = trained.splits_special_tokens
+    ours = backend_of(trained)
     theirs = loaded.backend_tokenizer
     for tokenizer in (ours, theirs):
         if getattr(tokenizer.model, "dropout", None):

@@ -3,11 +3,9 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from tokenizers import Tokenizer
-
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.data.preparing.tokenizer_files import declared_tokens
-from torchtitan_diloco.export.tokenizer import SETTING
+from torchtitan_diloco.export.tokenizer import SETTING, backend_of
 
 
 def special_ids(
@@ -18,7 +16,7 @@ def special_ids(
     An id in the original ``configs`` remains only if it is a special token of the tokenizer, such as a chat's end of
     turn.
     """
-    tokenizer = Tokenizer.from_str(trained.to_json())
+    tokenizer = backend_of(trained)
     named, _ = declared_tokens(trained.folder, SETTING)
     special = {i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
     special |= {tokenizer.token_to_id(token) for token in named.values()}

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from functools import lru_cache
 from pathlib import Path
 
 from tokenizers import Tokenizer, processors
@@ -30,9 +31,17 @@ class TrainedTokenizer({GENERIC_CLASS}):
 '''
 
 
+@lru_cache(maxsize=1)
+def backend_of(trained: CorpusTokenizer) -> Tokenizer:
+    """Return a shared copy of the tokenizer itself. Copying a large vocabulary takes a second."""
+    tokenizer = Tokenizer.from_str(trained.to_json())
+    tokenizer.encode_special_tokens = trained.splits_special_tokens
+    return tokenizer
+
+
 def prompt_prefix(trained: CorpusTokenizer, add_bos: bool | None) -> list[int]:
     """Return the ids before a prompt's text. See `write_tokenizer` for ``add_bos``."""
-    before, _ = special_ids_around(Tokenizer.from_str(trained.to_json()))
+    before, _ = special_ids_around(backend_of(trained))
     return {True: [*trained.prefix, *before], False: [], None: before}[add_bos]
 
 
