@@ -116,14 +116,13 @@ def _as_trained(
 ) -> dict[str, Any]:
     """Correct what a config.json says of its original weights: their class, quantization and context length."""
     fields = {name: value for name, value in fields.items() if name != "quantization_config"}
-    name = check.causal_class(fields) if check else None
-    if name:
-        fields["architectures"] = [name]
+    named = check.causal_class(fields) if check else {}
+    fields |= named
     declared = fields.get(_LENGTH)
     if not (declared and length) or length == declared or (length < declared and not from_scratch):
         return fields
     changed = fields | {_LENGTH: length}
-    if check and name:
+    if check and named:
         return changed if check.encodes_positions_alike(fields, changed) else fields
     return fields if fields.get("rope_scaling") or fields.get("rope_parameters") else changed
 

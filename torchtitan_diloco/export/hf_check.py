@@ -2,8 +2,7 @@
 
 import unicodedata
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from copy import deepcopy
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.export.tokenizer import backend_of
+from torchtitan_diloco.titan.hf.building import brief, loaded_config
 
 VERSION = f"transformers {transformers.__version__}"
 
@@ -30,9 +30,13 @@ _PROBES = (
 """Texts on which the normalizers and pre-tokenizers of different families disagree."""
 
 
-def causal_class(fields: dict[str, Any]) -> str | None:
-    """Return the name of the class with which ``AutoModelForCausalLM`` loads a config.json, if it has one."""
-    return MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(str(fields.get("model_type")))
+def causal_class(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields that name the class which ``AutoModelForCausalLM`` loads; empty if there is none."""
+    kind = str(fields.get("model_type"))
+    with suppress(Exception), _quiet():  # `config_difference` reports it
+        kind = loaded_config(fields).model_type  # a Mistral with layer types becomes a Ministral
+    name = MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(kind)
+    return {"architectures": [name], "model_type": kind} if name else {}
 
 
 def encodes_positions_alike(first: dict[str, Any], second: dict[str, Any]) -> bool:
@@ -48,7 +52,7 @@ def encodes_positions_alike(first: dict[str, Any], second: dict[str, Any]) -> bo
 
 
 def _positional_state(fields: dict[str, Any]) -> list[Any]:
-    model = _blank_model(AutoConfig.for_model(**deepcopy(fields)))
+    model = _blank_model(loaded_config(fields))
     state: list[Any] = [tensor.shape for tensor in model.state_dict().values()]
     positions = torch.arange(2)[None]
     for module in model.modules():
@@ -73,7 +77,7 @@ def config_difference(folder: Path, length: int, ids: dict[str, Any]) -> str:
             file = "generation_config"
             generation = GenerationConfig.from_pretrained(folder) if ids else None
     except Exception as error:  # noqa: BLE001  (each family validates its config in its own way)
-        return f"{VERSION} rejects {file}.json ({_summary(error)})"
+        return f"{VERSION} rejects {file}.json ({brief(error)})"
     expected = ids | {"architectures": [name]} | ({"max_position_embeddings": length} if length else {})
     for file, loaded, fields in (("config", config, expected), ("generation_config", generation, ids)):
         for field, value in fields.items():
@@ -89,7 +93,7 @@ def tokenizer_difference(folder: Path, trained: CorpusTokenizer, prefix: Sequenc
             loaded = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
             difference = _encoding_difference(loaded, trained, prefix)
     except Exception as error:  # noqa: BLE001  (the tokenizers library raises plain Exception)
-        return f"{VERSION} cannot use the tokenizer ({_summary(error)})"
+        return f"{VERSION} cannot use the tokenizer ({brief(error)})"
     return difference and f"{VERSION} loads the tokenizer as a {type(loaded).__name__}, which {difference}"
 
 
@@ -138,7 +142,3 @@ def _quiet() -> Iterator[None]:
         yield
     finally:
         transformers.logging.set_verbosity(level)
-
-
-def _summary(error: Exception) -> str:
-    return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"

@@ -18,9 +18,9 @@ def special_ids(
     """
     tokenizer = backend_of(trained)
     named, _ = declared_tokens(trained.folder, SETTING)
-    special = {i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
-    special |= {tokenizer.token_to_id(token) for token in named.values()}
-    special = {i for i in special if i is not None and i < vocab_size}
+    added = [i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special]
+    candidates = [*added, *map(tokenizer.token_to_id, named.values())]
+    special = {i for i in candidates if i is not None and i < vocab_size}
 
     def declared(name: str) -> Iterator[int]:
         for config in configs:

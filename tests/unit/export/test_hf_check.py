@@ -138,6 +138,12 @@ def test_the_config_names_the_class_with_a_head_and_the_trained_length(named):
     assert (config.architectures, config.max_position_embeddings) == (["MistralForCausalLM"], 32)
 
 
+def test_the_config_names_the_family_that_transformers_chooses_for_it():
+    describe("mistral", head_dim=16, sliding_window=8, layer_types=["sliding_attention", "full_attention"])
+    written = json.loads(Path("hf/config.json").read_text())
+    assert (written["model_type"], written["architectures"]) == ("ministral", ["MinistralForCausalLM"])
+
+
 @pytest.mark.parametrize("factor, declared", [({"factor": 4.0}, 32), ({}, 64)])
 def test_the_length_remains_if_the_rope_scaling_follows_from_it(factor, declared):
     rope = {"rope_type": "longrope", "short_factor": [1.0] * 8, "long_factor": [2.0] * 8, **factor}
