@@ -79,13 +79,18 @@ def summed_loss(model, inputs, positions, labels):
     return total
 
 
-@torch.no_grad()
-def held_out_loss(export):
-    """Return the loss that transformers has with an export, on the sequences that run.toml validates on."""
+def held_out_batch():
+    """Return the inputs, the positions and the labels that run.toml validates on."""
     config = load_config("run.toml").config
-    model = transformers.AutoModelForCausalLM.from_pretrained(export, attn_implementation="eager")
     data = HeldOutSet.of(config)
     parts = data.sample(data.open(Path("model"), config.training.seq_len), None)
     (batch,) = batches(list(parts.values()), config.validation.sequences)
-    inputs, positions, labels = map(torch.from_numpy, batch)
+    return [*map(torch.from_numpy, batch)]
+
+
+@torch.no_grad()
+def held_out_loss(export):
+    """Return the loss that transformers has with an export, on the sequences that run.toml validates on."""
+    model = transformers.AutoModelForCausalLM.from_pretrained(export, attn_implementation="eager")
+    inputs, positions, labels = held_out_batch()
     return float(summed_loss(model, inputs, positions, labels)) / labels.numel()

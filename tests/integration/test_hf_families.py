@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+from tokenizers import Tokenizer
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from tests.helpers import held_out_run, hf_models
 from tests.helpers.team_project import train_island
 from torchtitan_diloco import cli
-from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.titan.version import V04, V05
 
 pytestmark = pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")
@@ -35,10 +35,11 @@ TINY = {
     "num_hidden_layers": 2,
     "num_attention_heads": 2,
     "num_key_value_heads": 2,
-    "head_dim": 16,
     "sliding_window": hf_models.WINDOW,
     "initializer_range": 0.2,  # large weights make the loss sensitive to the architecture
 }
+BOS = 0
+EOS = 1
 PROMPTS = ('In 1987, 12 sons (of 345) said:\n\n  "I\'M here."', " café and cafe\u0301!")
 
 
@@ -56,8 +57,8 @@ def write_config(fields):
     Path("model/config.json").write_text(json.dumps(fields))
 
 
-def load(device="meta", **changes):
-    config = transformers.AutoConfig.from_pretrained("model", **changes)
+def load(device="meta"):
+    config = transformers.AutoConfig.from_pretrained("model")
     with torch.device(device):
         return transformers.AutoModelForCausalLM.from_config(config, attn_implementation="eager")
 
@@ -69,12 +70,15 @@ def tiny_fields(fields):
         name: v for name, v in fields.items() if "layer" in name and isinstance(v, list) and len(v) == layers
     }
     sizes = {name: value for name, value in TINY.items() if fields.get(name) is not None}
+    if overrides := fields.get("per_layer_config"):
+        sizes["per_layer_config"] = {"1": overrides[max(overrides, key=int)]}
     return fields | sizes | {name: [values[0], values[-1]] for name, values in lists.items()}
 
 
 def tiny_outputs(fields, hook):
-    """Run transformers' own shrunk model, call ``hook(module, output)`` for its modules, and return the logits."""
-    write_config(tiny_fields(fields) | {"pad_token_id": None})
+    """Run transformers' own model, narrowed, call ``hook(module, output)`` for its modules, and return the logits."""
+    sizes = ("vocab_size", "hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads")
+    write_config(fields | {name: TINY[name] for name in sizes} | {"pad_token_id": None})
     torch.manual_seed(0)
     model = load("cpu").eval()
     for module in model.modules():
@@ -119,13 +123,22 @@ def is_true_cause(said, fields):
     checks = {
         "mixture of experts": lambda: has_part("Moe|MoE|Expert|Router"),
         "multimodal": lambda: fields.keys() & {"text_config", "vision_config", "audio_config"},
-        "recurrent layers": lambda: has_part("Mamba|Recurrent|DeltaNet|Rwkv|LSTM"),
+        "recurrent or convolutional layers": lambda: has_part("Mamba|Mixer|Conv|Recurrent|DeltaNet|Rwkv|LSTM"),
         "itself cannot build it": cannot_be_built,
         "scales or caps its logits": lambda: changes_logits(fields),
         "runs layers in a loop": lambda: loops(fields),
         "no SDPA attention": lambda: not load()._supports_sdpa,
     }
     return any(check() for cause, check in checks.items() if cause in said)
+
+
+def whole_document():
+    """Return the ids that the corpus has between two EOS tokens."""
+    for row in hf_models.held_out_batch()[0].tolist():
+        ends = [place for place, token in enumerate(row) if token == EOS]
+        if len(ends) > 1:
+            return row[ends[0] + 1 : ends[1]]
+    raise AssertionError("no held-out sequence has a whole document")
 
 
 @pytest.mark.parametrize("family", MODEL_FOR_CAUSAL_LM_MAPPING_NAMES)
@@ -147,15 +160,17 @@ def test_a_family_exports_as_it_trained_or_is_refused_with_its_cause(family, tmp
     assert len(train_island(*SCRATCH)["logged"]) == 2
     assert cli.dispatch(["export", "outputs/run", "-o", "export", "--format=hf"]) == 0
 
-    trained = CorpusTokenizer(Path("model"))
     tokenizer = transformers.AutoTokenizer.from_pretrained("export")
-    for prompt, document in zip(PROMPTS, trained.encode(PROMPTS), strict=True):
-        assert [*tokenizer(prompt).input_ids, tokenizer.eos_token_id] == document.tolist()
+    trained = Tokenizer.from_file("model/tokenizer.json")
+    for prompt in PROMPTS:
+        assert tokenizer(prompt).input_ids == trained.encode(prompt).ids
+    document = whole_document()
+    assert tokenizer(trained.decode(document)).input_ids == document
     model, report = transformers.AutoModelForCausalLM.from_pretrained("export", output_loading_info=True)
     assert not any(report.values())
     for config in (model.config, model.generation_config):
         ids = config.bos_token_id, config.eos_token_id, config.pad_token_id
-        assert ids == (trained.bos_id, trained.eos_id, None)
+        assert ids == (BOS, EOS, None)
     assert json.loads(Path("export/config.json").read_text())["architectures"] == [type(model).__name__]
     assert model.config.max_position_embeddings == 48
     validated = held_out_run.validations(Path("outputs/run"))[2]
