@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 
 from tests.helpers import held_out_run, hf_models
 from tests.helpers.team_project import train_island
-from torchtitan_diloco import cli
+from torchtitan_diloco import assets, cli
 from torchtitan_diloco.titan.version import V04, V05
 
 pytestmark = pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")
@@ -39,7 +40,6 @@ TINY = {
     "initializer_range": 0.2,  # large weights make the loss sensitive to the architecture
 }
 BOS = 0
-EOS = 1
 PROMPTS = ('In 1987, 12 sons (of 345) said:\n\n  "I\'M here."', " café and cafe\u0301!")
 
 
@@ -123,7 +123,9 @@ def is_true_cause(said, fields):
     checks = {
         "mixture of experts": lambda: has_part("Moe|MoE|Expert|Router"),
         "multimodal": lambda: fields.keys() & {"text_config", "vision_config", "audio_config"},
-        "recurrent or convolutional layers": lambda: has_part("Mamba|Mixer|Conv|Recurrent|DeltaNet|Rwkv|LSTM"),
+        "recurrent or convolutional layers": lambda: has_part(
+            "Mamba|Mixer|Conv|Recurrent|DeltaNet|Rwkv|LSTM"
+        ),
         "itself cannot build it": cannot_be_built,
         "scales or caps its logits": lambda: changes_logits(fields),
         "runs layers in a loop": lambda: loops(fields),
@@ -133,20 +135,22 @@ def is_true_cause(said, fields):
 
 
 def whole_document():
-    """Return the ids that the corpus has between two EOS tokens."""
-    for row in hf_models.held_out_batch()[0].tolist():
-        ends = [place for place, token in enumerate(row) if token == EOS]
-        if len(ends) > 1:
-            return row[ends[0] + 1 : ends[1]]
-    raise AssertionError("no held-out sequence has a whole document")
+    """Return the inputs and the last label of one document, as they reached the model."""
+    inputs, positions, labels = (each[0].tolist() for each in hf_models.held_out_batch())
+    start = positions.index(0, 1)
+    stop = positions.index(0, start + 1)
+    return inputs[start:stop], labels[stop - 1]
 
 
 @pytest.mark.parametrize("family", MODEL_FOR_CAUSAL_LM_MAPPING_NAMES)
 def test_a_family_exports_as_it_trained_or_is_refused_with_its_cause(family, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    hf_models.write_run("mistral")  # for its text, its tokenizer and run.toml
-    for name in ("model.safetensors", "generation_config.json"):
-        Path("model", name).unlink()
+    shutil.copytree(assets.resolve("bundled:bpe2048"), "model")
+    rows = (json.dumps({"text": f"The king had {i} sons (in {i % 7})."}) for i in range(900))
+    Path("text.jsonl").write_text("\n".join(rows))
+    Path("run.toml").write_text(
+        hf_models.FILE.replace("text.txt", "text.jsonl") + 'semi_sync.method = "none"'
+    )
     fields = default_fields(family)
     write_config(fields)
     if code := cli.dispatch(["validate", "run.toml", *SCRATCH]):
@@ -164,13 +168,13 @@ def test_a_family_exports_as_it_trained_or_is_refused_with_its_cause(family, tmp
     trained = Tokenizer.from_file("model/tokenizer.json")
     for prompt in PROMPTS:
         assert tokenizer(prompt).input_ids == trained.encode(prompt).ids
-    document = whole_document()
-    assert tokenizer(trained.decode(document)).input_ids == document
+    document, end = whole_document()
+    assert tokenizer(trained.decode(document)).input_ids == document and tokenizer.eos_token_id == end
     model, report = transformers.AutoModelForCausalLM.from_pretrained("export", output_loading_info=True)
     assert not any(report.values())
     for config in (model.config, model.generation_config):
         ids = config.bos_token_id, config.eos_token_id, config.pad_token_id
-        assert ids == (BOS, EOS, None)
+        assert ids == (BOS, end, None)
     assert json.loads(Path("export/config.json").read_text())["architectures"] == [type(model).__name__]
     assert model.config.max_position_embeddings == 48
     validated = held_out_run.validations(Path("outputs/run"))[2]
