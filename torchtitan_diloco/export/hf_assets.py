@@ -60,7 +60,7 @@ def write_assets(
     fields = own_fields or _native_fields(source, shape, notes)
     _copy_tokenizer(source, folder)
     trained = _trained_tokenizer(source, notes)
-    generation = read_config(folder / _GENERATION, SETTING) if trained else {}
+    generation = _generation_settings(source) if trained else {}
     declared = [generation, fields, _optional(source / hf_config.FILE)]
     end_of_turn = _end_of_turn(source) if trained and chat else None
     ids = special_ids(trained, declared, shape.vocab_size, end_of_turn) if trained else {}
@@ -146,6 +146,14 @@ def _trained_tokenizer(source: Path, notes: list[str]) -> CorpusTokenizer | None
     except UserError as error:
         notes.append(f"the tokenizer files are copied as they are: {error}")
         return None
+
+
+def _generation_settings(source: Path) -> dict[str, Any]:
+    try:
+        return read_config(source / _GENERATION, SETTING)
+    except UserError as error:
+        reason = str(error).removeprefix(f"{SETTING}: ")
+        raise NotForTransformers(reason, SETTING, "correct or remove that file") from error
 
 
 def _require_same_tokenizer(

@@ -208,6 +208,12 @@ def test_only_a_new_run_that_may_export_is_stopped(text):
     assert export_severities(text, purpose=findings.TRAINER) == []
 
 
+@pytest.mark.parametrize("content", [b"", b"[]", b"\xff\xfe{", b'{"eos_token_id": 1,}'])
+def test_a_damaged_generation_config_is_found_before_the_queue(content):
+    Path("source/generation_config.json").write_bytes(content)
+    assert export_severities(BAD_FILE + QUEUED) == ["error"]
+
+
 def test_the_refusal_of_a_routing_bias_names_both_remedies(capsys):
     Path("run.toml").write_text(EXPERTS)
     assert cli.dispatch(["validate", "run.toml"]) == 2
