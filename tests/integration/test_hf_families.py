@@ -70,6 +70,8 @@ def tiny_fields(fields):
         name: v for name, v in fields.items() if "layer" in name and isinstance(v, list) and len(v) == layers
     }
     sizes = {name: value for name, value in TINY.items() if fields.get(name) is not None}
+    if fields["model_type"] == "helium":  # its heads must fill the hidden size
+        sizes["head_dim"] = TINY["hidden_size"] // TINY["num_attention_heads"]
     if overrides := fields.get("per_layer_config"):
         sizes["per_layer_config"] = {"1": overrides[max(overrides, key=int)]}
     return fields | sizes | {name: [values[0], values[-1]] for name, values in lists.items()}

@@ -32,7 +32,9 @@ def special_ids(
     # As padding, a BOS would be masked out of a prompt that is given without an attention mask.
     is_usable = lambda i: i in special and (i != trained.bos_id or i == trained.eos_id)
     own_padding = [tokenizer.token_to_id(named["pad_token"])] if "pad_token" in named else []
-    padding = next(filter(is_usable, [*own_padding, *declared("pad")]), None)
+    # Further training with transformers would freeze the embedding of a config's padding id.
+    other_padding = [i for i in declared("pad") if i != trained.eos_id]
+    padding = next(filter(is_usable, [*own_padding, *other_padding]), None)
     ends = [trained.eos_id] if end_of_turn is None else [trained.eos_id, end_of_turn]
     stops = list(dict.fromkeys([*filter(is_usable, declared("eos")), *ends]))
     return {

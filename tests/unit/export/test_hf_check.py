@@ -112,6 +112,7 @@ def test_a_tokenizer_with_dropout_is_exported():
     "family, written",
     [
         ("gemma3_text", {}),  # its default padding id is this tokenizer's BOS
+        ("olmo2", {}),  # and this one's is its EOS
         ("phi3", {}),  # its defaults lie outside this vocabulary
         ("mistral", {"bos_token_id": 5, "eos_token_id": 2, "pad_token_id": 3}),
         ("mistral", {"eos_token_id": [0, 2, 1]}),
