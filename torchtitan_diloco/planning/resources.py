@@ -127,6 +127,9 @@ def node_memory(config: RunConfig, parameters: int, nodes: int, ranks: int, gpus
         for name, size in gateway_memory(config, parameters, gateways).items()
     }
     items |= {name: ranks * size for name, size in rank_memory(config, parameters, nodes * ranks).items()}
+    # PyTorch's writer keeps each tensor that it has copied from a GPU until the rank's file is complete.
+    if gpus and config.checkpoint.enable and not config.training.enable_cpu_offload:
+        items["checkpoint copy"] = ranks * inner_state(config, shard_size(config, parameters, nodes * ranks))
     return _nonzero(items | {"processes": ranks * RANK_PROCESS * gpus})
 
 

@@ -93,10 +93,20 @@ def test_gateways_share_the_memory_of_a_spool_island_that_sends_all_fragments_ah
 def test_an_asynchronous_save_holds_a_copy_of_the_checkpoint():
     config = RunConfig()
     config.checkpoint.enable = True
-    before = sum(resources.node_memory(config, 1000, 1, 4).values())
+    before = sum(resources.node_memory(config, 1000, 1, 4, gpus=False).values())
     config.checkpoint.async_mode = "async"
-    added = sum(resources.node_memory(config, 1000, 1, 4).values()) - before
+    added = sum(resources.node_memory(config, 1000, 1, 4, gpus=False).values()) - before
     assert added == sum(resources.checkpoint_size(config, 1000).values()) == 20_000
+
+
+@pytest.mark.parametrize("mode", ["disabled", "async"])
+def test_any_save_from_gpus_holds_one_copy_of_the_nodes_shards(mode):
+    config = RunConfig()
+    config.checkpoint.enable = True
+    config.checkpoint.async_mode = mode
+    assert resources.node_memory(config, 1000, 2, 4)["checkpoint copy"] == 6000
+    config.checkpoint.enable = False
+    assert "checkpoint copy" not in resources.node_memory(config, 1000, 2, 4)
 
 
 @pytest.mark.parametrize("method, size", [("none", 12), ("sync", 12), ("local_sgd", 16), ("gossip", 20)])
