@@ -16,10 +16,11 @@ class Webhook(ThreadingHTTPServer):
     def __init__(self, file):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.file, self.status, self.requests, self.bodies = file, 200, 0, []
+        self.path = f"/hooks/{SECRET}"
         self.answering = threading.Event()
         self.answering.set()
         file.touch(0o600)
-        file.write_text(f"http://127.0.0.1:{self.server_port}/hooks/{SECRET}\n")
+        file.write_text(f"http://127.0.0.1:{self.server_port}{self.path}\n")
 
     def events(self, count=0):
         """Wait for at least ``count`` messages, and return the event and the kind of each."""
@@ -39,11 +40,11 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self):
         body, hook = json.loads(self.rfile.read(int(self.headers["content-length"]))), self.server
-        assert self.path == f"/hooks/{SECRET}" and self.headers["content-type"] == "application/json"
+        assert self.path == hook.path and self.headers["content-type"] == "application/json"
         status = hook.status
         hook.requests += 1
         hook.answering.wait(HANG_S)
-        if status == 200:
+        if status in (200, 202):
             hook.bodies.append(body)
         with suppress(ConnectionError):
             self.send_response(status)

@@ -48,7 +48,7 @@ def main(argv: Sequence[str]) -> int:
     for setting, receiver in receivers.items():
         try:
             receiver(message)
-            print(f"{setting}: the test message was delivered", flush=True)
+            print(f"{setting}: the test message was accepted; check that it has arrived", flush=True)
         except UserError as error:
             print(f"error: {error}", file=sys.stderr)
             code = EXIT_FAILED

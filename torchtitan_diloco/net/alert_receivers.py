@@ -26,6 +26,8 @@ WEBHOOK, COMMAND = "alerts.webhook_file", "alerts.command"
 PING = "alerts.ping_file"
 LONGEST_TEXT = 2000
 """Characters of a message. Chat servers reject or split longer posts."""
+_WORKFLOW = re.compile(r"/triggers/[^/]+/paths/invoke/?$")
+"""The path of a Microsoft Teams workflow. Its host has changed several times."""
 
 Event = Literal["raised", "cleared", "finished", "stopped", "test"]
 
@@ -65,7 +67,7 @@ def receivers_of(config: AlertsConfig, show_output: bool = False, check: bool = 
     if config.webhook_file:
         if check:
             _read_url(config.webhook_file)
-        found[WEBHOOK] = partial(_post, config.webhook_file, config.timeout_s)
+        found[WEBHOOK] = partial(_request, WEBHOOK, config.webhook_file, config.timeout_s)
     if config.command:
         if check:
             require_program(COMMAND, config.command)
@@ -82,7 +84,7 @@ def check_receivers(config: AlertsConfig) -> None:
 
 def ping(config: AlertsConfig) -> None:
     """Request the URL of ``config.ping_file``. Raises UserError, which never quotes it."""
-    _request(PING, config.ping_file, config.timeout_s)
+    _request(PING, config.ping_file, config.timeout_s, None)
 
 
 def chat_text(line: str) -> str:
@@ -102,13 +104,22 @@ def _read_url(path: str, setting: str = WEBHOOK) -> str:
     )
 
 
-def _post(path: str, timeout_s: float, message: Message) -> None:
-    _request(WEBHOOK, path, timeout_s, {"text": chat_text(message.line()), **msgspec.structs.asdict(message)})
+def _body(url: str, message: Message) -> dict[str, object]:
+    """Return the JSON for a webhook. A Teams workflow accepts any, but drops a message that has no card."""
+    body: dict[str, object] = {"text": chat_text(message.line()), **msgspec.structs.asdict(message)}
+    if _WORKFLOW.search(httpx.URL(url).path):
+        # Unlike a TextBlock, a TextRun is not read as Markdown.
+        text = {"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": message.line()}]}
+        card = {"type": "AdaptiveCard", "version": "1.2", "body": [text]}
+        body["type"] = "message"
+        body["attachments"] = [{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}]
+    return body
 
 
-def _request(setting: str, path: str, timeout_s: float, body: dict[str, object] | None = None) -> None:
-    """Send ``body`` with POST, or else a GET."""
+def _request(setting: str, path: str, timeout_s: float, message: Message | None) -> None:
+    """Send ``message`` with POST, or else a GET."""
     url = _read_url(path, setting)  # for each request, so that the URL can be replaced without a restart
+    body = _body(url, message) if message else None
     hush_clients()  # httpx logs the URL of each request
     trusted = (
         ssl.create_default_context() if url.startswith("https") else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

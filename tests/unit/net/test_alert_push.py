@@ -179,7 +179,23 @@ def test_a_test_message_reaches_both_receivers(hook, capfd):
     assert send_test("--alerts.webhook_file", "webhook", "--alerts.command", "cat") == 0
     assert hook.events() == [("test", None)]
     out = capfd.readouterr().out
-    assert out.count("was delivered") == 2 and "[run] test: alerts from" in out
+    assert out.count("was accepted") == 2 and "[run] test: alerts from" in out
+    assert "attachments" not in hook.bodies[0], "Slack has its own meaning for them"
+
+
+@pytest.mark.parametrize("prefix", ["", "/powerautomate/automations/direct"])
+def test_a_teams_workflow_gets_a_card(hook, prefix):
+    hook.path = f"{prefix}/workflows/3a/triggers/manual/paths/invoke?api-version=1&sig=x"
+    hook.file.write_text(f"http://127.0.0.1:{hook.server_port}{hook.path}")
+    hook.status = 202
+    session([Alert("disk", "[full](http://a)")])
+    (body,) = hook.bodies
+    (attachment,) = body["attachments"]
+    assert body["type"] == "message" and body["kind"] == "disk"
+    assert attachment["contentType"] == "application/vnd.microsoft.card.adaptive"
+    assert attachment["content"]["type"] == "AdaptiveCard"
+    (block,) = attachment["content"]["body"]
+    assert block["inlines"] == [{"type": "TextRun", "text": "[run] alert [disk]: [full](http://a)"}]
 
 
 @pytest.mark.parametrize(
