@@ -28,16 +28,15 @@ from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.timeouts import join_timeout_setting
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.heartbeat import Heartbeat
 from torchtitan_diloco.hub.restarts import supervise
 from torchtitan_diloco.launcher.checks import require_torchft
 from torchtitan_diloco.launcher.rendezvous import join_timeout_s
 from torchtitan_diloco.listening import bracketed, is_loopback
-from torchtitan_diloco.net.mark_keeper import KEEP_EVERY_S, MarkKeeper
+from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.net.reachability import host_and_port, needs_hub
-from torchtitan_diloco.net.run_marks import replica_ids
 from torchtitan_diloco.observe.logs import log_to_stderr
 from torchtitan_diloco.observe.summary.stored import LIGHTHOUSE_ALERT
 from torchtitan_diloco.runtime import (
@@ -281,11 +280,11 @@ def _marks_kept(keeper: MarkKeeper, address: str) -> Iterator[None]:
     is_ending = threading.Event()
 
     def keep() -> None:
+        replicas = NewReplicas(address)
         is_last = False
         while not is_last:
-            is_last = is_ending.wait(KEEP_EVERY_S)
-            with suppress(Resumable):  # the next try gets the same marks
-                keeper.keep(replica_ids(address))
+            is_last = is_ending.wait(replicas.pause_s)
+            keeper.keep(replicas.read())
 
     thread = start_thread("marks", keep, on_failure=report_only)
     try:

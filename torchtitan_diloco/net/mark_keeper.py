@@ -1,17 +1,25 @@
 """Keep a Lighthouse's marks in a file, so that its restart forgets neither where a model is nor that a run has ended."""
 
 import logging
+import re
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
+import httpx
+
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import os_reason
-from torchtitan_diloco.net.run_marks import parse, spell
+from torchtitan_diloco.net.http_client import direct_client
+from torchtitan_diloco.net.run_marks import TIMEOUT_S, parse, spell
 
 logger = logging.getLogger(__name__)
 
 FILE = "lighthouse.marks"
 KEEP_EVERY_S = 2.0
+BYTES_PER_S = 100_000
+"""The most of the status page that is read on average. The page only grows, by about 90 kB a day for each island."""
+_AGE = re.compile(rb": seen ([\d.]+)")
 
 
 class MarkKeeper:
@@ -21,6 +29,7 @@ class MarkKeeper:
         self.folder = folder
         self._path = folder / FILE
         self._kept: list[str] = []
+        self._is_written = True
         self._has_warned = False
 
     def load(self) -> list[str]:
@@ -34,10 +43,12 @@ class MarkKeeper:
         return self._kept
 
     def keep(self, replicas: Iterable[str]) -> None:
-        """Store the marks among the Lighthouse's replica ids, which come oldest first."""
-        marks = _compact(" ".join(replicas))
-        if marks == self._kept:
+        """Add the marks among some replica ids, which come oldest first, to those of the earlier calls."""
+        marks = _compact(" ".join([*self._kept, *replicas]))
+        if marks == self._kept and self._is_written:
             return
+        self._kept = marks
+        self._is_written = False
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             write_whole(self._path, [f"{line}\n".encode() for line in marks])
@@ -47,7 +58,38 @@ class MarkKeeper:
                 logger.warning("cannot write %s (%s), so a restart will forget the run", self._path, why)
             self._has_warned = True
         else:
-            self._kept = marks
+            self._is_written = True
+
+
+class NewReplicas:
+    """Reads the latest heartbeats at a Lighthouse of this machine, at a cost per hour that the run's age does not raise.
+
+    TorchFT lists every id that it has ever seen. So only the recent ones are decoded, and a long page is read less often.
+
+    Attributes:
+        pause_s: The time to wait before the next `read`.
+    """
+
+    def __init__(self, address: str) -> None:
+        self.pause_s = KEEP_EVERY_S
+        self._url = f"{address}/status"
+        self._read_at = -float("inf")
+
+    def read(self) -> list[str]:
+        """Return the ids that have sent a heartbeat since the last call, oldest first. Some may repeat."""
+        began = time.monotonic()
+        try:
+            with direct_client(timeout=TIMEOUT_S) as client:
+                page = client.get(self._url).raise_for_status().content
+        except httpx.HTTPError:
+            return []  # the next call covers this one's time too
+        oldest_s = time.monotonic() - self._read_at
+        self._read_at = began
+        self.pause_s = max(KEEP_EVERY_S, len(page) / BYTES_PER_S)
+        recent = [found for found in _AGE.finditer(page) if float(found[1]) <= oldest_s]
+        recent.sort(key=lambda found: -float(found[1]))
+        ends = (found.start() for found in recent)
+        return [page[page.rfind(b" ", 0, end) + 1 : end].decode(errors="replace") for end in ends]
 
 
 def _compact(text: str) -> list[str]:
