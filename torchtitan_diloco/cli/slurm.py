@@ -192,6 +192,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         )
         overrides = [*overrides, "--transport.kind", kind]
     script = script_of(job, options.file, overrides, resolved.expanded, resolved.written_paths)
+    client.require_one_cluster(script)
     if options.dry_run:
         print(script, end="")
         return 0

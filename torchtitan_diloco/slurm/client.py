@@ -69,6 +69,7 @@ class Queued:
 
 def submit(script: str, *options: str) -> int:
     """Submit a script and return the job id. Raise UserError with Slurm's message on failure."""
+    require_one_cluster(script)
     printed = _call(["sbatch", "--parsable", *options], script, for_script(script)).stdout
     if not (numbers := _SUBMITTED.findall(printed)):
         raise UserError(
@@ -106,6 +107,7 @@ def await_visible(number: int, cluster: str) -> Queued:
 
 def try_out(script: str) -> str:
     """Return the start time and nodes estimated by ``sbatch --test-only``. Raises as `submit` does."""
+    require_one_cluster(script)
     lines = _call(["sbatch", "--test-only"], script, for_script(script)).stderr.strip().splitlines()
     estimates = [line for line in lines if " to start at " in line]
     return "\n".join(estimates or lines).removeprefix("sbatch: ")
@@ -173,6 +175,28 @@ def cluster_of(script: str, environment: Mapping[str, str] = os.environ) -> str:
     return given[-1] if given else environment.get("SBATCH_CLUSTERS") or environment.get("SLURM_CLUSTERS", "")
 
 
+def require_one_cluster(script: str) -> None:
+    """Raise UserError for a list of clusters. sbatch would choose anew for each job, and `singleton` holds only within one."""
+    clusters = cluster_of(script).strip("'\"")
+    if "," in clusters or clusters == "all":
+        raise UserError(
+            Finding(
+                f"--clusters={clusters} (from a directive, SBATCH_CLUSTERS or SLURM_CLUSTERS) would spread an island's "
+                "jobs over several clusters, where two could run at once",
+                "name one cluster, with --clusters=NAME in slurm.directives",
+            )
+        )
+
+
+def lacks_accounts(cluster: str) -> bool:
+    """Return whether the cluster is known to have no accounting database."""
+    with suppress(Refused):
+        printed = _call(["scontrol", *_on(cluster), "show", "config"]).stdout
+        if storage := re.search(r"^AccountingStorageType\s*=(.*)", printed, re.MULTILINE):
+            return "slurmdbd" not in storage[1]
+    return False
+
+
 def for_script(script: str, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Return ``environment`` without the SBATCH_* variables that would override the script's directives or break a chain.
 
@@ -214,10 +238,12 @@ def _on(cluster: str) -> list[str]:
 def _listed(cluster: str, *options: str) -> list[Queued]:
     # The id, because $USER is another user's after `su`. Without --all, a hidden partition shows no jobs.
     selection = [*_on(cluster), "--all", "--user", str(os.getuid()), *options]
-    printed = _call(["squeue", "--noheader", *selection, "--format", "%A|%j|%T|%L|%r|%S"]).stdout
+    # Only with its header does squeue name each row's cluster, and two clusters may use the same job id.
+    printed = _call(["squeue", *selection, "--format", "%A|%j|%T|%L|%r|%S"]).stdout
+    names_clusters = cluster or os.environ.get("SLURM_CLUSTERS")
     jobs = []
     for line in printed.split("\n"):
-        if cluster and line.startswith("CLUSTER: "):
+        if names_clusters and line.startswith("CLUSTER: "):
             cluster = line.removeprefix("CLUSTER: ")
         elif row := _ROW.fullmatch(line):
             number, name, state, left, why, start = row.groups()

@@ -36,7 +36,9 @@ def jobs_near(run: Path, island: int | None, cluster: str = "") -> list[Queued]:
                 "jobs there, delete that line"
             ) from None
     # One of the names may be that of the default cluster.
-    return list({(job.number, job.name): job for job in found}.values())
+    named = {(job.number, job.name) for job in found if job.cluster}
+    distinct = {(job.number, job.cluster): job for job in found}.values()
+    return [job for job in distinct if job.cluster or (job.number, job.name) not in named]
 
 
 def note_clusters(island: Path, clusters: Iterable[str]) -> None:

@@ -589,3 +589,38 @@ def test_a_job_that_starts_before_it_is_replaced_is_reported(slurm):
     edit(*EXCLUSIVE)
     said = slurm.submit()
     assert "cancelled jobs 2, 3, which" in said and "warning: job 1 started meanwhile" in said
+
+
+@pytest.mark.parametrize("clusters", ["a,b", "all"])
+@pytest.mark.parametrize("variable", ["", "SBATCH_CLUSTERS", "SLURM_CLUSTERS"])
+def test_a_list_of_clusters_is_refused(slurm, monkeypatch, clusters, variable):
+    if variable:
+        monkeypatch.setenv(variable, clusters)
+    directives = [] if variable else [f'--slurm.directives=["-M {clusters}"]']
+    assert "name one cluster" in slurm.submit(*directives, code=2) and list(slurm.jobs) == [1, 2, 3]
+    slurm.submit("--slurm.directives=--clusters=a", "--dry-run")
+
+
+@pytest.mark.parametrize("is_noted", [True, False])
+def test_a_chain_on_two_clusters_is_cancelled_without_other_jobs_of_the_same_id(slurm, monkeypatch, is_noted):
+    """Release 0.9.0 has queued such chains."""
+    ours = re.search("--job-name=(.*)", slurm.jobs[1].script)[1]
+    queues = {"home": {}, "a": {1: ours, 2: ours}, "b": {1: "thesis", 2: ours}}
+    if is_noted:
+        (FOLDER / "clusters").write_text("a,b\n")
+    else:
+        monkeypatch.setenv("SLURM_CLUSTERS", "a,b")
+
+    def call(command, given="", environment=None):
+        named = re.findall(r"--clusters=(\S+)", " ".join(command)) or ["home" if is_noted else "a,b"]
+        lines = []
+        for cluster in named[0].split(","):
+            if command[0] == "scancel":
+                queues[cluster] = {n: name for n, name in queues[cluster].items() if str(n) not in command}
+            lines += [f"CLUSTER: {cluster}"] * ("--noheader" not in command)
+            lines += [f"{n}|{name}|PENDING|1:00|Priority|N/A" for n, name in queues[cluster].items()]
+        return subprocess.CompletedProcess(command, 0, "\n".join(lines))
+
+    monkeypatch.setattr(client, "_call", call)
+    assert dispatch(["slurm", "cancel", "run.toml"]) == 0
+    assert queues == {"home": {}, "a": {}, "b": {1: "thesis"}}
