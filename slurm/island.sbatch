@@ -182,7 +182,7 @@ launch() {
     [[ -z $warned && ! -e $folder/stop ]] || { log "asked to stop before the launch"; return; }
     launched=1
     unset DILOCO_JOBS_LEFT
-    if [ -z "$requeue${starts_again:-}" ] && find_successors; then export DILOCO_JOBS_LEFT=${#successors[@]}; fi
+    if [[ -z $requeue || -n $is_gap ]] && find_successors; then export DILOCO_JOBS_LEFT=${#successors[@]}; fi
     printf -v list %s, "$@"
     exec_step $# "${list%,}" bash -O lastpipe -c "$node_functions; run_node \"\$@\"" node "${trainer[@]}" &
     wait_for $! signal_srun
@@ -244,10 +244,27 @@ shrink_job() {
 
 # ---- The chain -------------------------------------------------------------------------------------------------------
 
-# Set `successors` to the island's pending jobs that depend on this one. Fails if Slurm does not answer.
+# find_jobs NAME: set `running` and `waiting` to the jobs of that name. Fails if Slurm does not answer.
+find_jobs() {
+    local job state
+    running=() waiting=()
+    query '%A %T' -u "$UID" -n "$1" 2>/dev/null | while read -r job state; do
+        case $state in
+            PENDING | COMPLETING) waiting+=("$job") ;; # a completing job may have requeued itself
+            CONFIGURING | RUNNING | RESIZING | SIGNALING | STOPPED | SUSPENDED) running+=("$job") ;;
+        esac
+    done
+    return "${PIPESTATUS[0]}"
+}
+
+# Set `successors` to the chain's pending jobs that follow this one. Fails if Slurm does not answer.
 find_successors() {
     local job dependency
     successors=()
+    if [ -n "$is_gap" ]; then
+        find_jobs "$chain" && successors=("${waiting[@]}")
+        return
+    fi
     query '%A %E' -t PENDING -u "$UID" -n "$SLURM_JOB_NAME" 2>/dev/null | while read -r job dependency; do
         [[ $dependency != *singleton* ]] || successors+=("$job")
     done
@@ -311,7 +328,7 @@ record_job() {
 # first one makes sbatch ignore the training job's directives. The job asks for no memory only if Slurm refuses that.
 hand_over() (
     local name memory answer
-    set -- --job-name="$SLURM_JOB_NAME-publish" --nodes=1 --ntasks=1 --export=ALL --open-mode=append \
+    set -- --job-name="$chain-publish" --nodes=1 --ntasks=1 --export=ALL --open-mode=append \
         --output="${folder//%/%%}/logs/%j.log" ${SLURM_JOB_ACCOUNT:+"--account=$SLURM_JOB_ACCOUNT"} "$@"
     for name in "${!SLURM@}" "${!SRUN_@}" "${!TORCHTITAN_DILOCO_@}" {CUDA,ROCR,HIP}_VISIBLE_DEVICES GPU_DEVICE_ORDINAL; do
         case $name in SLURM_CONF* | SLURM_JWT | SLURM_CLUSTERS | SLURM_ACCOUNT) ;; *) export -n "${name?}" ;; esac
@@ -326,8 +343,9 @@ hand_over() (
     log "run \`torchtitan-diloco publish\` with the run's file, and set slurm.publish_directives for later runs"
 )
 
-# give_up EXIT_CODE REASON: write the stop file and cancel the chain.
+# give_up EXIT_CODE REASON: write the stop file and cancel the chain. The gap job ends alone, since its size may be the cause.
 give_up() {
+    [ -z "$is_gap" ] || { log "no more gaps are used until the next \`slurm submit\`, but the chain stays: $2"; exit "$1"; }
     log "stopping the chain: $2"
     ! is_drained || exit "$1"
     if [ -n "$folder" ] && printf '%s\n' "$2" >>"$folder/stop"; then
@@ -350,12 +368,12 @@ requeue_job() {
     scontrol requeue "$SLURM_JOB_ID" && for _ in {1..60}; do [ -n "$terminated" ] || { sleep 1; } 2>/dev/null; done
     [ -n "$terminated" ] || { log "the job cannot requeue itself here"; return; }
     log "requeued${2:+, with ${*:2}}"
-    record_job # now, because Slurm may kill this script while an update waits
+    [ -n "$gives_way" ] || record_job # now, because Slurm may kill this script while an update waits
     trap - EXIT
-    if [ -n "${backfill_time:-}" ]; then # the job would otherwise never get more than it had this time
-        update_job "$SLURM_JOB_ID" "$backfill_time" || log "Slurm refuses $backfill_time, so the job stays short"
-    fi
-    [ $# = 1 ] || update_job "$SLURM_JOB_ID" "${@:2}" # accepted for a completing job, not a running one
+    [ -z "$is_gap" ] || restore_walltime
+    # Slurm accepts this for a completing job, not a running one. Without its dependency, the gap job would start again and again.
+    [ $# = 1 ] || update_job "$SLURM_JOB_ID" "${@:2}" || [[ $2 != Dependency=* ]] || scancel "$SLURM_JOB_ID"
+    release_gap_job yes
     exit "$1"
 }
 
@@ -365,6 +383,70 @@ wait_for_files() {
     log "error: $1: check that the file system is mounted and has free space"
     [ -n "$warned" ] || ((requeues >= 100)) || requeue_job 1 "StartTime=now+$((10 << (requeues < 5 ? requeues : 5)))minutes"
     exit 1
+}
+
+# ---- The gap job -----------------------------------------------------------------------------------------------------
+#
+# A requeue erases a job's age in the queue. So with slurm.backfill, the chain's jobs wait for their whole request, and a job
+# named CHAIN-gap takes the short starts meanwhile. Each side looks for the other once it runs, so at least one sees the other.
+
+# In the gap job: return only if it may train, because the chain is waiting.
+give_way() {
+    gives_way=1
+    if ! find_jobs "$chain"; then
+        log "Slurm does not say whether a job of the chain is running"
+        requeue_job 75 StartTime=now+10minutes
+    elif ((${#running[@]})); then
+        log "job ${running[0]} of the chain is running"
+        requeue_job 75 "Dependency=afterany:${running[0]}"
+    elif ((${#waiting[@]})); then
+        gives_way=''
+        return
+    else
+        log "not started, because the chain has ended"
+    fi
+    exit 75
+}
+
+# In a job of the chain: have the gap job save and requeue itself, and keep it waiting until this job has ended.
+displace_gap_job() {
+    local job polls=0 failures=0
+    while [ -z "$warned" ]; do
+        if ! find_jobs "$chain-gap"; then
+            [ -n "${uses_gaps:-}" ] && ((++failures < 12)) || return # the island's lease still keeps them apart
+        elif ((${#running[@]} == 0)); then
+            for job in "${waiting[@]}"; do scontrol update JobId="$job" "Dependency=afterany:$SLURM_JOB_ID"; done
+            return
+        elif ((++polls < 360)); then # half an hour, which is more than the save of a large model takes
+            ((polls > 1)) || log "waiting for job ${running[*]} to save and leave its gap"
+            scancel --batch --signal=URG "${running[@]}" # unlike USR1, it does not end a script that has no trap yet
+        else
+            scancel "${running[@]}"
+            return
+        fi
+        pause 5
+    done
+}
+
+# release_gap_job IS_REQUEUED: as a job of the chain ends. A requeue fulfils no dependency, and the last job ends the gap job.
+release_gap_job() {
+    local job gap_jobs
+    [ -z "$is_gap" ] && find_jobs "$chain-gap" && ((${#waiting[@]})) || return
+    gap_jobs=("${waiting[@]}")
+    if [ -n "$1" ]; then
+        for job in "${gap_jobs[@]}"; do scontrol update JobId="$job" Dependency=; done
+    elif find_jobs "$chain" && ((${#running[@]} + ${#waiting[@]} <= 1)); then
+        scancel "${gap_jobs[@]}"
+    fi
+}
+
+# A requeued job would never get more time than it last had. A user may raise that only to the partition's limit, whatever the QOS.
+restore_walltime() {
+    local partition
+    update_job "$SLURM_JOB_ID" "$backfill_time" 2>/dev/null && return
+    scontrol --all show partition "$SLURM_JOB_PARTITION" | read -r -d '' partition
+    [[ $partition =~ MaxTime=([0-9:-]+) ]] && update_job "$SLURM_JOB_ID" "TimeLimit=${BASH_REMATCH[1]}" && return
+    log "Slurm refuses $backfill_time, so this job's next start is no longer than the last"
 }
 
 # ---- The supervisor --------------------------------------------------------------------------------------------------
@@ -381,7 +463,7 @@ ask_supervisor() {
         batch_host="$SLURMD_NODENAME" nodes="$nodes" responding="$responding" ranks="$ranks" elapsed="$SECONDS" \
         end="$end ${SLURM_JOB_END_TIME:-}" launched="$launched" warned="$warned" terminated="$terminated" \
         drained="$drained" tries="$tries" requeue="$requeue" code="$step_code" backfill_s="${backfill_s:-}" \
-        state="$job_state" -- "${trainer[@]}"
+        gap="$is_gap" displaced="$displaced" state="$job_state" -- "${trainer[@]}"
     (
         trap '' USR1 USR2 TERM
         limit_start_up 1800 KILL "$BASHPID"
@@ -411,12 +493,17 @@ end_unsupervised() {
 export TORCHTITAN_DILOCO_HANDS_OVER=yes # so the trainer does not wait for milestones.command
 printf -v arguments ' %q' "$@"
 
-warned='' terminated='' drained='' launched='' responding='' watcher='' step_code=0
+warned='' terminated='' drained='' launched='' responding='' watcher='' step_code=0 gives_way='' displaced=''
+is_gap=${backfill_time:+yes} chain=${SLURM_JOB_NAME:-}
+[ -z "$is_gap" ] || chain=${chain%-gap}
 job_state='' limit_begins='' launches=0 restore_cache='' bad_nodes='' start_up_s=0 # set by the supervisor
 trainer=(--job.config_file "$config" --island.id "$island" "${settings[@]}")
 trap 'warned=1' USR1              # from Slurm, before the limit
 trap 'warned=1 terminated=1' TERM # cancelled, preempted, or at the limit
 trap 'warned=1 drained=1' USR2    # from `torchtitan-diloco slurm drain`
+trap 'warned=1 displaced=1' URG   # from a job of the chain, to the gap job
+
+if [ -n "$is_gap" ]; then give_way; else displace_gap_job; fi
 
 [ -z "${undefined:-}" ] || give_up 2 "$undefined in the site profile needs the variable named in the job's log; export it in \
 the profile's setup, or give a default as \${NAME:-default}"
@@ -426,7 +513,7 @@ the profile's setup, or give a default as \${NAME:-default}"
 # The island counts its node-hours from the job's start. A container lacks squeue.
 query '%V %S' -j "$SLURM_JOB_ID" 2>/dev/null | read -r TORCHTITAN_DILOCO_QUEUED
 export TORCHTITAN_DILOCO_QUEUED DILOCO_JOB_NODES=${SLURM_JOB_NUM_NODES:-0}
-trap record_job EXIT
+trap 'record_job; release_gap_job "${terminated:+$requeue}"' EXIT # Slurm requeues such a job when it preempts it
 
 while ask_supervisor; do
     [ -z "$folder" ] || rm -f "$folder/python-failures"

@@ -2,7 +2,8 @@
 
 Each call is logged as a line in ``calls``. srun starts its task locally, once per node. The task's torchrun starts one
 rank, which runs the bash snippet in RANK. In that snippet, ``state WORD [REASON [INCARNATION [PHASE [CAUSE]]]]`` writes the
-island's state.json. The supervisor and the compile cache are real, and ``sleep`` is a hundred times as fast.
+island's state.json. The files ``chain-jobs`` and ``gap-jobs`` have the "ID STATE" of each job of those names.
+The supervisor and the compile cache are real, and ``sleep`` is a hundred times as fast.
 """
 
 import json
@@ -37,15 +38,18 @@ method = "none"
 """
 COMMANDS = {
     "scontrol": """[ "$1 $2" != "show hostnames" ] || printf "${HOSTS-n7\\nn8}"
-if [ "$1" = requeue ]; then [ -z "${NO_REQUEUE:-}" ] || exit 1; kill -TERM $PPID; fi""",
+if [ "$1" = requeue ]; then [ -z "${NO_REQUEUE:-}" ] || exit 1; kill -TERM $PPID; fi
+[ "$3" != partition ] || echo "PartitionName=$4 MaxNodes=64 MaxTime=1-00:00:00 MinNodes=0"
+[[ $* != *${REFUSED:-nothing}* ]]""",
     "squeue": """
 echo "Welcome to trial"; echo "Your quota is nearly full" >&2
 [ -z "${NO_QUEUE:-}" ] || exit 1
 [[ ${RUNS:-} != *error* ]] || { echo "$RUNS" >&2; exit 1; }
 format=${*: -1}
 case "$*" in *%E*) printf '40124 singleton(unfulfilled)\\n40130 (null)\\n';; *%A) echo "${RUNS:-}";;
-    *%x) echo "${EXCLUDED:-}";; *) echo "${END:-}";; esac | sed "s/^/${format%%\\%*}/\"""",
-    "scancel": "",
+    *'-gap -o '*%T) cat gap-jobs;; *%T) cat chain-jobs;;
+    *%x) echo "${EXCLUDED:-}";; *) echo "${END:-}";; esac 2>/dev/null | sed "s/^/${format%%\\%*}/\"""",
+    "scancel": '[ "$2" != --signal=URG ] || sed -i s/RUNNING/COMPLETING/ gap-jobs',
     "sleep": 'exec /bin/sleep "0.0$1"',
     "getent": """case $2 in n7*) echo "${N7:-10.0.0.7}  STREAM";; n8*) echo "10.0.0.8  STREAM";; *) exit 2;; esac""",
     "hostname": "echo 10.1.1.1 10.2.2.2",

@@ -1,4 +1,4 @@
-"""Choose the shortest walltime of a job that may start in a gap of Slurm's schedule."""
+"""Size the job that takes the gaps of Slurm's schedule."""
 
 import math
 from collections.abc import Callable
@@ -18,11 +18,20 @@ from torchtitan_diloco.slurm.job import Job
 
 ASSUMED_WAN = "1Gbit,50ms"
 """The run's file does not describe its links."""
-_OWN_OPTIONS = ("--time", "-t", "--nodes", "-N", "--ntasks", "-n")
-"""The beginnings of the sbatch options that would override the job's choice of time and nodes."""
+_OWN_OPTIONS = ("--time", "-t", "--nodes", "-N", "--ntasks", "-n", "--job-name", "-J")
+"""The beginnings of the sbatch options that would override the gap job's time, nodes and name."""
 
 
-def with_time_min(job: Job, run: RunConfig, file: Path, note: Callable[[str], None]) -> Job:
+def gap_job_of(job: Job, run: RunConfig, file: Path, note: Callable[[str], None]) -> Job | None:
+    """Return the gap job of a chain of ``job``; None if it would fit no smaller gap. Raises UserError."""
+    gap = _with_time_min(job, run, file, note)
+    if seconds(gap.time_min) == seconds(job.time) and gap.node_range == job.node_range:
+        return None
+    note(f"slurm.backfill: the job {gap.name} asks for --time-min={gap.time_min} --nodes={gap.node_range}")
+    return gap
+
+
+def _with_time_min(job: Job, run: RunConfig, file: Path, note: Callable[[str], None]) -> Job:
     """Return the job with ``slurm.time_min``, or else with the shortest job that `plan` predicts. Raises UserError."""
     whole_s = seconds(job.time)
     if not whole_s:
@@ -33,7 +42,7 @@ def with_time_min(job: Job, run: RunConfig, file: Path, note: Callable[[str], No
         if option.startswith(_OWN_OPTIONS):
             raise UserError(
                 f"slurm.backfill: the directive {option} would override it; use slurm.time, slurm.time_min, "
-                "slurm.nodes and slurm.min_nodes instead"
+                "slurm.nodes, slurm.min_nodes and job.name instead"
             )
     if given := job.wanted.time_min:
         if (seconds(given) or 0) > whole_s:

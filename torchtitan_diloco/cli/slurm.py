@@ -11,6 +11,7 @@ from typing import Annotated, Any
 import tyro
 
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+from torchtitan_diloco.checkpoint.publishers import runs_at_island
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, shown
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.cli.stdio import print_findings
@@ -31,7 +32,9 @@ from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_nam
 from torchtitan_diloco.sites.network import broken_at, broken_transport, config_at, kind_at, sites_of
 from torchtitan_diloco.slurm import client, finding
 from torchtitan_diloco.slurm.chain import Chain
-from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.slurm.gap_job import match_gap_job
+from torchtitan_diloco.slurm.job import GAP, Job
+from torchtitan_diloco.slurm.publish_trial import choose_publish_options
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, DRAINED
 from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice, min_nodes_problem
 from torchtitan_diloco.slurm.script import script_of, script_paths
@@ -182,21 +185,29 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     ]
     findings.require_no_errors(found)
     print_findings(found)
+    gap = None
     if config.slurm.backfill:
-        from torchtitan_diloco.cli.backfill import with_time_min
+        from torchtitan_diloco.cli.backfill import gap_job_of
 
-        job = with_time_min(job, run, options.file, lambda words: print(f"note: {words}", file=sys.stderr))
+        gap = gap_job_of(job, run, options.file, lambda words: print(f"note: {words}", file=sys.stderr))
     if kind != config.transport.kind:
         warn(
             f'transport.kind = "{kind}" for this island: {profile.name} has no outbound network (docs/guides/spool.md)'
         )
         overrides = [*overrides, "--transport.kind", kind]
-    script = script_of(job, options.file, overrides, resolved.expanded, resolved.written_paths)
+    render = partial(
+        script_of,
+        file=options.file,
+        overrides=overrides,
+        expanded=resolved.expanded,
+        written_paths=resolved.written_paths,
+    )
+    script = render(job)
     client.require_one_cluster(script)
     if options.dry_run:
         print(script, end="")
         return 0
-    start(job, script, options)
+    start(job, script, render(gap) if gap else "", options)
     return 0
 
 
@@ -243,9 +254,10 @@ def why_finished(config: RunConfig, folder: Path) -> str:
     return ""
 
 
-def start(job: Job, script: str, options: Submit) -> None:
-    """Make the island's chain match the script, and print what has changed. Raises UserError."""
-    chain = Chain(job, script, partial(print, flush=True), warn)
+def start(job: Job, script: str, gap_script: str, options: Submit) -> None:
+    """Make the island's chain and gap job match their scripts, and print what has changed. Raises UserError."""
+    say = partial(print, flush=True)
+    chain = Chain(job, script, say, warn)
     chain.require_only_chain(options.file)
     if options.add:
         chain.require_not_stopped()
@@ -258,6 +270,9 @@ def start(job: Job, script: str, options: Submit) -> None:
         chain.keep(jobs)
     else:
         chain.match(options.chain, extend=options.add)
+        match_gap_job(job, gap_script, chain.folder / "logs", say, warn)
+        if runs_at_island(job.config):
+            choose_publish_options(job, chain.folder / "logs", warn)
 
 
 def of_run(command: Status | Drain | Cancel) -> None:
@@ -354,7 +369,7 @@ def show(island: int, folder: Path, jobs: Sequence[client.Queued]) -> None:
     for job in jobs:
         start = f", to start at {job.start}" if job.start[:1].isdigit() else ""
         about = f"{job.why}{start}" if job.state == "PENDING" else f"{job.left} left"
-        print(f"  job {job.number} {job.state}, {about}")
+        print(f"  job {job.number} {job.state}, {about}" + " (for gaps)" * job.name.endswith(GAP))
 
 
 def show_sites(name: str | None) -> None:

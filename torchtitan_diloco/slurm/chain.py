@@ -16,7 +16,7 @@ from torchtitan_diloco.slurm import client, trial
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.finding import by_island, jobs_near, note_clusters, other_folders
 from torchtitan_diloco.slurm.folders import folders_of
-from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.slurm.job import GAP, Job
 from torchtitan_diloco.slurm.progress import REJECTED_JOB
 from torchtitan_diloco.slurm.queued_scripts import (
     COMMAND_LINE,
@@ -149,8 +149,11 @@ class Chain:
             self._say(f"{self.title} has jobs already ({_numbers(jobs)}); nothing was submitted")
 
     def _all_jobs(self) -> list[Queued]:
+        return self._jobs_named(self._job.name)
+
+    def _jobs_named(self, *names: str) -> list[Queued]:
         near = jobs_near(self._run, self._job.config.island.id, self._cluster)
-        return [queued for queued in near if queued.name == self._job.name]
+        return [queued for queued in near if queued.name in names]
 
     def _try_new_options(self, jobs: Sequence[Queued]) -> str:
         """Raise UserError if pending jobs would get options with which none can start. Return why that is unknown, or ""."""
@@ -191,8 +194,7 @@ class Chain:
 
     def _never_starts(self, why: str) -> str:
         return (
-            f"Slurm accepts the jobs of {self.title}, but will never start them ({why}); correct slurm.time, "
-            "slurm.nodes, slurm.partition or slurm.qos, whose limits `scontrol show partition` and `sacctmgr show qos` list"
+            f"Slurm accepts the jobs of {self.title}, but will never start them ({why}); {trial.remedy(why)}"
         )
 
     @contextmanager
@@ -236,7 +238,7 @@ class Chain:
                 account_token()  # a compute node may not be able to write it
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
-            queued = self._all_jobs()
+            queued = self._jobs_named(self._job.name, self._job.name + GAP)
             forget_others(self._logs, queued)
             protect_copies(self._logs)
             note_clusters(self.folder, [self._cluster, *(job.cluster for job in queued)])
@@ -348,14 +350,14 @@ class Chain:
             with self._room_of(outdated[-1]):
                 first = client.submit_visible(self._script, *after)
             outdated = outdated[:-1]
-        if trial.NEVER.fullmatch(first.why):
-            self._warn(self._never_starts(first.why))
         if first.name != self._job.name:
             self._warn(
                 f"job {first.number} is named {first.name} instead of {self._job.name}, so `slurm status`, `drain`, "
                 "`cancel` and the next `submit` will not find it; remove --job-name from slurm.directives"
             )
         self._cancel(outdated)
+        if trial.NEVER.fullmatch(why := trial.lasting_reason(first, self._script)):
+            self._warn(self._never_starts(why))
         return first.number
 
     def _cancel(self, jobs: Sequence[Queued]) -> None:

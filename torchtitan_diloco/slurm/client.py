@@ -176,7 +176,7 @@ def cluster_of(script: str, environment: Mapping[str, str] = os.environ) -> str:
 
 
 def require_one_cluster(script: str) -> None:
-    """Raise UserError for a list of clusters. sbatch would choose anew for each job, and `singleton` holds only within one."""
+    """Raise UserError for a list of clusters. sbatch would choose for each job, and `singleton` holds only in one."""
     clusters = cluster_of(script).strip("'\"")
     if "," in clusters or clusters == "all":
         raise UserError(

@@ -50,6 +50,8 @@ def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[
         tries=int(values["tries"]),
         requeue=bool(values["requeue"]),
         hands_over=HANDS_OVER in os.environ,
+        is_gap=bool(values.get("gap")),  # not in the scripts before 1.0
+        displaced=bool(values.get("displaced")),
         time_s=time_s,
         time_min_s=time_min_s,
     )
@@ -113,12 +115,12 @@ def _is_unreachable(file: Path) -> bool:
     return False
 
 
-def tell_hub(commands: Sequence[Command], job: str, trainer: Sequence[str]) -> None:
+def tell_hub(commands: Sequence[Command], job: str, trainer: Sequence[str], is_gap: bool = False) -> None:
     """Report an end of the job or its chain that is not the trainer's own decision. The trainer reports the others."""
     reasons = {command[0]: command[-1] for command in commands}
-    if is_final := "give_up" in reasons:
+    if is_final := "give_up" in reasons and not is_gap:
         reason = f"the job chain was cancelled, and needs `slurm submit` again: {reasons['give_up']}"
-    elif why := reasons.get("wait_for_files") or reasons.get(CRASHED):
+    elif why := reasons.get("give_up") or reasons.get("wait_for_files") or reasons.get(CRASHED):
         reason = f"job {job} has ended: {why}"
     else:
         return
@@ -138,7 +140,7 @@ def main(arguments: Sequence[str]) -> None:
     split = arguments.index("--")
     values = {name: value for name, _, value in (word.partition("=") for word in arguments[:split])}
     commands = decide(values, arguments[split + 1 :], int(time.time()))
-    tell_hub(commands, values["job"], arguments[split + 1 :])
+    tell_hub(commands, values["job"], arguments[split + 1 :], is_gap=bool(values.get("gap")))
     commands = [command for command in commands if command[0] != CRASHED]
     text = "\n".join([BEGIN, *map(shlex.join, commands), END, ""])
     sys.stdout.buffer.write(text.replace("\0", "").encode(errors="surrogateescape"))

@@ -9,7 +9,7 @@ from pathlib import Path
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
-from torchtitan_diloco.slurm.job import job_name
+from torchtitan_diloco.slurm.job import GAP, job_name
 from torchtitan_diloco.slurm.queued_scripts import joins_same_run, read_text
 
 CLUSTERS = "clusters"
@@ -50,12 +50,13 @@ def note_clusters(island: Path, clusters: Iterable[str]) -> None:
 
 
 def by_island(run: Path, jobs: Iterable[Queued]) -> dict[int, list[Queued]]:
-    """Return the jobs of the run in the folder ``run``, by island."""
+    """Return the jobs of the run in the folder ``run``, by island. They include the gap jobs."""
     prefix = job_name(run, "")
     found: dict[int, list[Queued]] = {}
     for job in jobs:
-        if job.name.startswith(prefix) and job.name.removeprefix(prefix).isdecimal():
-            found.setdefault(int(job.name.removeprefix(prefix)), []).append(job)
+        island = job.name.removeprefix(prefix).removesuffix(GAP)
+        if job.name.startswith(prefix) and island.isdecimal():
+            found.setdefault(int(island), []).append(job)
     return found
 
 

@@ -16,12 +16,15 @@ from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Queue, Site
 from torchtitan_diloco.slurm.restarts import node_counts
 
+GAP = "-gap"
+"""The gap job's name is that of its chain with this suffix. The job script knows it too."""
+
 
 @dataclass(frozen=True, slots=True)
 class Job:
     """A Slurm job request. ``config`` is the island's configuration; ``ranks`` is per node.
 
-    With a ``time_min``, the job may start with that walltime, and on any of its `node_counts`.
+    With a ``time_min``, this is the island's gap job. It may start with that walltime, and on any of its `node_counts`.
     """
 
     config: RunConfig
@@ -49,7 +52,12 @@ class Job:
 
     @property
     def name(self) -> str:
-        return job_name(run_folder(self.config), self.config.island.id)
+        return job_name(run_folder(self.config), self.config.island.id) + GAP * bool(self.time_min)
+
+    @property
+    def requeues(self) -> bool:
+        """Whether the job requeues itself at its limit."""
+        return self.wanted.requeue or bool(self.time_min)
 
     @property
     def node_counts(self) -> tuple[int, ...]:
@@ -111,8 +119,8 @@ class Job:
         if self.wanted.backfill and self.site.requeue is False:
             yield (
                 Finding(
-                    f"slurm.backfill: jobs cannot requeue themselves on {name}, so each short start uses up a job",
-                    "submit a longer --chain, or raise slurm.time_min",
+                    f"slurm.backfill: jobs cannot requeue themselves on {name}, so each `slurm submit` uses only one gap",
+                    "repeat the command after each gap",
                 ),
                 False,
             )

@@ -13,7 +13,7 @@ from torchtitan_diloco.observe.reading import HUB
 STARTS = "starts"
 WAITED = "waited"
 REJECTED_JOB = "rejected-job"
-"""The file with the number of the job that waits for a correction of the run. `slurm submit` removes it."""
+"""The file with the number of the job that waits for a correction of the run, or "-gap". `slurm submit` removes it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +35,12 @@ class Progress:
     waits: int = 0
 
 
-def read_progress(folder: Path, checkpoints: Path, job: str) -> Progress:
-    """Read the progress of the island in ``folder`` as Slurm job ``job`` sees it. Raises OSError."""
+def read_progress(starts: Path, checkpoints: Path, job: str) -> Progress:
+    """Read the progress in the file ``starts`` as Slurm job ``job`` sees it. Raises OSError."""
     names = (marker.parent.name.removeprefix("step-") for marker in checkpoints.glob("step-*/complete.json"))
     step = max((int(name) for name in names if name.isdecimal()), default=0)
     jobs = waited_s = hub_waits = waits = 0
-    for line in (folder / STARTS).read_text(errors="replace").splitlines():
+    for line in starts.read_text(errors="replace").splitlines():
         first, writer, seconds, cause, count, *_ = *line.split(), "", "", "", "", ""
         if first == str(step):
             jobs += 1
@@ -55,7 +55,7 @@ def read_progress(folder: Path, checkpoints: Path, job: str) -> Progress:
     return Progress(step, jobs, waited_s, hub_waits, waits)
 
 
-def record(folder: Path, *words: object) -> None:
+def record(starts: Path, *words: object) -> None:
     """Append a line to the ``starts`` file. Raises OSError."""
-    with (folder / STARTS).open("a") as file:
+    with starts.open("a") as file:
         file.write(" ".join(map(str, words)) + "\n")

@@ -33,7 +33,9 @@ PRIVATE = 0o600
 DRAINED = "drained"
 EXTENDED = "extended"
 USED = "used"
-"""``logs/JOB.used`` has the seconds of a job's short starts so far."""
+"""``logs/JOB.used`` has the seconds of the short starts so far of a job that release 0.9.0 has queued."""
+GAP_STARTS = "starts"
+"""``logs/JOB.starts`` is the gap job's own ``starts`` file, so that its failures do not count against the chain."""
 DRAIN_REASON = "drained by its user\n"
 """The text of a drained island's stop file."""
 COMMAND_LINE = "the settings on the command line"
@@ -154,7 +156,7 @@ def forget_others(logs: Path, jobs: Iterable[client.Queued]) -> None:
     queued = {str(job.number) for job in jobs}
     for file in logs.iterdir():
         if (
-            file.suffix[1:] in ("next", "sbatch", DRAINED, EXTENDED, USED)
+            file.suffix[1:] in ("next", "sbatch", DRAINED, EXTENDED, USED, GAP_STARTS)
             and file.stem.isdigit()
             and file.stem not in queued
         ):

@@ -33,6 +33,8 @@ LOG = (
     'exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1',
     "",
 )
+GAP_NICE = 100
+"""Slurm lets a job into a gap only if it delays no job of a higher priority, so the chain's priority must be higher."""
 COMMON = "# ---- From here on the same in every job"
 EXCLUDE = re.compile(r"""(?<!\S)(?:--exclude?(?:=|\s+)|-x\s*)("[^"]*"|'[^']*'|\S+)""")
 MODULE = re.compile(r"\b(module|ml)\s")
@@ -100,7 +102,7 @@ def script_of(
         f"settings=({shlex.join(['--job.name', job.config.job.name, *overrides])})",
         f"ranks={job.ranks}",
         f"tries={job.wanted.tries}",
-        f"requeue={'yes' if job.wanted.requeue else ''}",
+        f"requeue={'yes' if job.requeues else ''}",
         f"suffix={shlex.quote(job.site.address_suffix)}",
         f"keep_caches={'yes' if job.wanted.keep_compile_cache else ''}",
         *_backfill(job),
@@ -122,10 +124,12 @@ def script_of(
 
 
 def _backfill(job: Job) -> Iterator[str]:
-    """Yield the lines that tell a job the times that it has asked for, because Slurm keeps only what it has granted."""
+    """Yield the lines that tell the gap job the times that it has asked for, because Slurm keeps only what it has granted."""
     if job.time_min:
         yield f"backfill_s='{seconds(job.time)} {seconds(job.time_min)}'"
         yield f"backfill_time={shlex.quote(f'TimeLimit={job.time}')}"
+    elif job.wanted.backfill:
+        yield "uses_gaps=yes"
 
 
 def head(job: Job, comments: Sequence[str], settings: Sequence[str], mounts: Iterable[Mount]) -> list[str]:
@@ -194,7 +198,9 @@ def directives(job: Job) -> Iterator[str]:
         yield "--exclusive"
     whole_s = seconds(job.time_min or job.time) or 4 * site.signal_margin_s
     yield f"--signal=B:USR1@{min(site.signal_margin_s, whole_s // 4)}"  # capped, or a short job would drain at startup
-    yield from ["--requeue"] if job.wanted.requeue else ["--no-requeue", "--dependency=singleton"]
+    yield from ["--requeue"] if job.requeues else ["--no-requeue", "--dependency=singleton"]
+    if job.time_min:
+        yield f"--nice={GAP_NICE}"
     yield from site.directives
     yield from job.wanted.directives
     yield from _exclusions(job)

@@ -6,7 +6,6 @@ Python may exist only inside the job's container, and Slurm's commands only outs
 
 import json
 import math
-import shlex
 import signal
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -27,11 +26,13 @@ from torchtitan_diloco.observe.events import (
     Trace,
 )
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
+from torchtitan_diloco.slurm.job import GAP
 from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import REJECTED_JOB, STARTS, WAITED, Progress, read_progress, record
-from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, EXTENDED
+from torchtitan_diloco.slurm.publish_options import publish_options, time_option
+from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, EXTENDED, GAP_STARTS
 from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
-from torchtitan_diloco.slurm.short_jobs import has_time_left, is_last_start
+from torchtitan_diloco.slurm.short_jobs import has_time_left
 
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""
@@ -46,8 +47,6 @@ LIMIT_S = 60
 """SIGTERM this close to the end of the walltime means the time limit, and not a cancellation or preemption."""
 HUNG_START_UP = 128 + signal.SIGALRM
 """Exit code of a step that the script has ended because it did not start in time."""
-PUBLISH_START_S = 300
-"""Time for the start of the job that runs the remaining ``milestones.command``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +61,9 @@ class Facts:
         warned: Whether any signal has asked the job to end. ``terminated`` is SIGTERM, and ``drained`` SIGUSR2.
         tries, requeue: ``slurm.tries`` and ``slurm.requeue``.
         hands_over: Whether the script has the function ``hand_over``, which those before 0.9.0 lack.
-        time_s, time_min_s: The walltimes that a job with ``slurm.backfill`` has asked for; otherwise 0.
+        is_gap, displaced: Whether this is the island's gap job, and whether a job of the chain has told it to leave.
+        time_s, time_min_s: The walltimes that a job with ``--time-min`` has asked for; otherwise 0. That is the gap job,
+            or any job with ``slurm.backfill`` that release 0.9.0 has queued.
     """
 
     job: str
@@ -81,6 +82,8 @@ class Facts:
     tries: int = 3
     requeue: bool = False
     hands_over: bool = False
+    is_gap: bool = False
+    displaced: bool = False
     time_s: int = 0
     time_min_s: int = 0
 
@@ -147,6 +150,8 @@ class Supervisor:
         self._state = state
         self._folder = Path(state.folder)
         self._stop = self._folder / "stop"
+        self._logs = self._folder / "logs"
+        self._starts = self._logs / f"{facts.job}.{GAP_STARTS}" if facts.is_gap else self._folder / STARTS
         self._lease = self._folder / "lease.json"
         self._bad_nodes = self._folder.parent.parent / "bad-nodes"
         self._commands: list[Command] = []
@@ -160,8 +165,8 @@ class Supervisor:
         if self._state.end:
             self._set(limit_begins=self._state.end - LIMIT_S)
         try:
-            self._folder.mkdir(parents=True, exist_ok=True)
-            (self._folder / STARTS).touch()
+            self._starts.parent.mkdir(parents=True, exist_ok=True)
+            self._starts.touch()
             if self._facts.drained and not self._stop.exists():
                 self._stop.write_text(DRAIN_REASON)
             if self._stop.exists() and not self._facts.launched:
@@ -236,10 +241,12 @@ class Supervisor:
     def _after_finish(self) -> None:
         """End the chain, unless `slurm submit` has given the next job another length of the run."""
         try:
-            (self._folder / "logs" / f"{self._facts.job}.{EXTENDED}").unlink()
+            (self._logs / f"{self._facts.job}.{EXTENDED}").unlink()
         except FileNotFoundError:
+            self._do("log", "the island has finished")
+            self._do("cancel_successors")  # first, because the site may limit the number of queued jobs
             self._hand_over_commands()
-            self._end_chain(EXIT_DONE, "the island has finished")
+            self._do("exit", EXIT_DONE)
         else:
             self._do("log", "the island has finished by this job's settings; the next job has newer ones")
             self._end_job(EXIT_RESUMABLE)
@@ -251,11 +258,8 @@ class Supervisor:
             return
         folder = Path(state.checkpoints) / milestones.FOLDER
         if waiting := Publisher(folder).waiting(progress_in(folder) or CommandProgress()):
-            # Slurm may accept a job that asks for more than the partition allows, and never start it.
-            needed_s = len(waiting) * state.command_timeout_s + PUBLISH_START_S
-            minutes = math.ceil(min(needed_s, max(self._walltime_s, self._facts.time_s)) / 60)
-            options = [word for each in state.publish_directives for word in _words(each)]
-            self._do("hand_over", f"--time={minutes}", *options)
+            time = time_option(len(waiting), state.command_timeout_s, self._facts.time_s or self._walltime_s)
+            self._do("hand_over", time, *publish_options(self._logs, state.publish_directives))
 
     def _may_pass(self, island: IslandState) -> bool:
         """Return whether the next job may avoid this error, because a file, a host or a lost node is back."""
@@ -268,7 +272,7 @@ class Supervisor:
         step = self._progress().step
         holder = self._lease_holder()[1]
         if self._has_changed(self._lease) and holder and not holder.startswith(f"{facts.job}-"):
-            record(self._folder, WAITED, facts.job)  # do not count this against the other job's chain
+            record(self._starts, WAITED, facts.job)  # do not count this against the other job's chain
             self._do("log", "refused: another job trains this island")
             self._do("exit", EXIT_USAGE)
             return
@@ -312,7 +316,7 @@ class Supervisor:
         """Wait for a correction without the nodes. It may come at any site, so the job looks again now and then."""
         facts = self._facts
         minutes = _backoff(self._count_outage())
-        (self._folder / REJECTED_JOB).write_text(facts.job)
+        (self._folder / REJECTED_JOB).write_text(GAP if facts.is_gap else facts.job)
         self._do("log", f"ended at step {self._progress().step}: {island.reason}")
         if self._stop.exists():
             self._do("cancel_successors")
@@ -320,13 +324,18 @@ class Supervisor:
             self._requeue(EXIT_RESUMABLE, minutes)
             # If Slurm refuses that, the chain lasts as long as it would have with training.
             minutes = max(minutes, self._left_s // 60)
-            self._do("update_successors", f"begins in {minutes} minutes", _start_time(minutes))
+            self._delay_successors(minutes)
         self._do("exit", EXIT_RESUMABLE)
 
     def _awaits_correction(self) -> bool:
-        """Return whether this job has requeued itself after a rejection, and `slurm submit` has not been run since."""
+        """Return whether this job has requeued itself after a rejection, and `slurm submit` has not been run since.
+
+        The gap job has the settings of the chain, so each of the two goes on with the other's wait.
+        """
         file = self._folder / REJECTED_JOB
-        awaits = file.exists() and file.read_text(errors="replace") == self._facts.job
+        awaits = file.exists() and (
+            self._facts.is_gap or file.read_text(errors="replace") in (self._facts.job, GAP)
+        )
         file.unlink(missing_ok=True)
         return awaits
 
@@ -378,7 +387,7 @@ class Supervisor:
     def _record_wait_for_islands(self, island: IslandState) -> _Wait:
         """Record that the other islands did not come."""
         waited_s = self._facts.now - self._state.launched_at
-        record(self._folder, WAITED, self._facts.job, max(waited_s, MIN_WAIT_S))
+        record(self._starts, WAITED, self._facts.job, max(waited_s, MIN_WAIT_S))
         progress = self._progress()
         self._do("log", f"ended at step {progress.step}; the island could not join the run: {island.reason}")
         return _Wait(
@@ -406,7 +415,7 @@ class Supervisor:
     def _count_outage(self) -> int:
         """Take back this launch's entry in ``starts``, and return the number of such waits in a row."""
         waits = self._state.hub_waits + 1
-        record(self._folder, WAITED, self._facts.job, 0, HUB, waits)
+        record(self._starts, WAITED, self._facts.job, 0, HUB, waits)
         return waits
 
     def _after_wait(self, wait: _Wait) -> None:
@@ -453,26 +462,23 @@ class Supervisor:
         facts = self._facts
         return bool(facts.time_s and self._state.end) and self._walltime_s + facts.time_min_s <= facts.time_s
 
-    def _starts_again(self) -> bool:
-        """Return whether this is a short start that will requeue itself at its limit."""
-        facts = self._facts
-        limits = {"time_s": facts.time_s, "time_min_s": facts.time_min_s}
-        return self._is_short() and not is_last_start(
-            self._folder / "logs", facts.job, spent_s=self._walltime_s, **limits
-        )
-
     def _end_at_limit(self, code: int, reason: str = "") -> None:
-        """End a job whose time is up. A short one requeues itself, so that it does not use up the chain."""
+        """End a job whose time is up. A short one requeues itself, whether or not it has left a checkpoint."""
         facts = self._facts
         is_cancelled = facts.terminated and self._left_s >= LIMIT_S
-        if self._is_short() and not is_cancelled and not self._stop.exists():
+        if facts.displaced and self._progress().jobs:
+            record(self._starts, WAITED, facts.job)  # it had no time to fail
+        if self._is_short() and not (is_cancelled or facts.displaced or self._stop.exists()):
             self._requeue_short_job(code)
+            if facts.is_gap:  # Slurm has refused
+                self._do("exit", code)
+                return
         self._end_job(code, reason)
 
     def _requeue_short_job(self, code: int) -> None:
         facts = self._facts
         limits = {"time_s": facts.time_s, "time_min_s": facts.time_min_s}
-        if not has_time_left(self._folder / "logs", facts.job, spent_s=self._walltime_s, **limits):
+        if not (facts.is_gap or has_time_left(self._logs, facts.job, spent_s=self._walltime_s, **limits)):
             self._do("log", "this job has now had its slurm.time, in several short starts")
             return
         self._do("log", f"this start had {self._walltime_s} s of the job's {facts.time_s} s (slurm.backfill)")
@@ -481,7 +487,7 @@ class Supervisor:
             self._requeue(code, 0)
             return
         if progress.jobs:
-            record(self._folder, WAITED, facts.job)  # the gap was too short, which is no failure of the chain
+            record(self._starts, WAITED, facts.job)  # the gap was too short, which is no failure of the chain
         minutes = min(math.ceil(2 * self._walltime_s / 60), facts.time_s // 60)
         self._do(
             "log",
@@ -505,8 +511,12 @@ class Supervisor:
             if facts.requeue:
                 self._requeue(code, minutes)
             if minutes:
-                self._do("update_successors", f"begins in {minutes} minutes", _start_time(minutes))
+                self._delay_successors(minutes)
         self._do("exit", code)
+
+    def _delay_successors(self, minutes: int) -> None:
+        if not self._facts.is_gap:  # a delay would erase the age of the chain's next job
+            self._do("update_successors", f"begins in {minutes} minutes", _start_time(minutes))
 
     def _requeue(self, code: int, minutes: int, *changes: str) -> None:
         """Requeue this job. The commands after this one run only if Slurm refuses."""
@@ -542,15 +552,15 @@ class Supervisor:
             restore_cache="yes" if restore_cache else "",
             launches=state.launches,
             start_up_s=state.start_up_s,
-            starts_again="yes" if self._starts_again() else "",
+            starts_again="yes" if self._is_short() else "",
         )
         state.launches += 1
         self._do("launch", *state.healthy[:size])
 
     def _count_start(self, before: Progress) -> None:
-        record(self._folder, before.step, self._facts.job)
+        record(self._starts, before.step, self._facts.job)
         if self._progress().jobs <= before.jobs:  # a full disk may drop the write silently
-            raise OSError(0, "", str(self._folder / STARTS))
+            raise OSError(0, "", str(self._starts))
 
     def _give_up_without_progress(self, code: int, progress: Progress, reason: str = "") -> None:
         detail = f": {reason}" if reason else "; check their logs and their walltime"
@@ -559,7 +569,7 @@ class Supervisor:
 
     def _give_up(self, code: int, reason: str) -> None:
         with suppress(OSError):  # the chain ends even if the disk is full
-            (self._folder / STARTS).unlink()
+            self._starts.unlink()
         self._set(folder=self._folder)
         self._do("give_up", code, reason)
 
@@ -572,7 +582,7 @@ class Supervisor:
         return f"{self._facts.job}-{self._state.launched_at}"
 
     def _progress(self) -> Progress:
-        return read_progress(self._folder, Path(self._state.checkpoints), self._facts.job)
+        return read_progress(self._starts, Path(self._state.checkpoints), self._facts.job)
 
     def _lease_holder(self) -> tuple[str, str]:
         """Return the job, as "ID of CLUSTER", and the incarnation that hold the island's lease; "" if there is none."""
@@ -591,13 +601,6 @@ class Supervisor:
 
     def _do(self, *words: object) -> None:
         self._commands.append(tuple(map(str, words)))
-
-
-def _words(directive: str) -> list[str]:
-    """Split a directive as sbatch splits an #SBATCH line."""
-    with suppress(ValueError):  # sbatch reports an unmatched quote
-        return shlex.split(directive)
-    return [directive]
 
 
 def _modified(file: Path) -> int:

@@ -8,6 +8,7 @@ import re
 import time
 from contextlib import suppress
 
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.queued_scripts import options
 
@@ -18,11 +19,34 @@ NEVER = re.compile(
 """The reasons that no wait will end (squeue(1), "Job reason codes")."""
 UNDECIDED = ("PartitionDown", "PartitionInactive")
 """The reasons that Slurm gives before it looks at the limits."""
+INVALID_ACCOUNT = "InvalidAccount"
+"""Without a database, Slurm 23.11 and 24.05 give healthy jobs this reason until the backfill scheduler sees them."""
 POLL_S = 1
+ACCOUNT_POLLS = 65
+"""Two cycles of the backfill scheduler, by default."""
 MOST_POLLS = 15
 """A new job has no reason until the scheduler has considered it, which usually takes three seconds."""
 _HIDES_THE_REASON = ("--dependency", "-d", "--hold", "-H", "--begin", "-b")
 _OF_THE_CHAIN = ("--job-name", "-J", "--output", "-o", "--error", "-e", "--mail-type")
+
+
+def remedy(why: str) -> str:
+    """Name the settings to correct for one of the reasons in `NEVER`."""
+    if why in (INVALID_ACCOUNT, "AccountNotAllowed"):
+        return "correct slurm.account, whose values `sacctmgr show associations user=$USER` lists"
+    return (
+        "correct slurm.time, slurm.nodes, slurm.partition or slurm.qos, whose limits `scontrol show partition` and "
+        "`sacctmgr show qos` list"
+    )
+
+
+def lasting_reason(job: client.Queued, script: str) -> str:
+    """Return the reason of a job that was just submitted with ``script``, unless it is a passing one."""
+    if job.why != INVALID_ACCOUNT:
+        return job.why
+    with suppress(UserError):  # the job is queued, and the queue may now be full
+        return reason_to_wait(script)
+    return ""
 
 
 def reason_to_wait(script: str) -> str:
@@ -56,13 +80,23 @@ def _reason(trial: str, *more_options: str) -> str:
     job = client.Queued(number, "", "PENDING", "", "None", "N/A", client.cluster_of(trial))
     try:
         job = client.await_visible(number, job.cluster)
-        for _ in range(MOST_POLLS):
-            if job.state != "PENDING" or job.why != "None":
-                break
-            time.sleep(POLL_S)
-            if (later := client.find(job.number, job.cluster)) is None:
-                break
-            job = later
+        why = job.why if job.state == "PENDING" else ""
+        if why == "None":
+            why = _outlast(job, why, MOST_POLLS)
+        if why != INVALID_ACCOUNT:
+            return why
+        return "" if client.lacks_accounts(job.cluster) else _outlast(job, why, ACCOUNT_POLLS)
     finally:
         client.cancel([job])
-    return job.why
+
+
+def _outlast(job: client.Queued, why: str, polls: int) -> str:
+    """Wait for a pending job to get another reason than ``why``, and return its last one; "" if it has started."""
+    for _ in range(polls):
+        time.sleep(POLL_S)
+        later = client.find(job.number, job.cluster)
+        if later is None or later.state != "PENDING":
+            return ""
+        if later.why != why:
+            return later.why
+    return why

@@ -3,10 +3,11 @@
 import json
 import math
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.cli import dispatch, slurm
 from torchtitan_diloco.cli.backfill import ASSUMED_WAN
 from torchtitan_diloco.slurm.queued_scripts import options
 
@@ -20,7 +21,7 @@ slurm = { nodes = 8, time = "24:00:00", backfill = true }
 
 @pytest.fixture
 def submit(tmp_path, monkeypatch, capsys):
-    """submit(*settings) -> the options of the script, or with ``code`` the error."""
+    """submit(*settings) -> the options of the gap job, if there is one, or with ``code`` the error."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     Path("run.toml").write_text(RUN)
@@ -28,12 +29,14 @@ def submit(tmp_path, monkeypatch, capsys):
     Path("sites/bare.toml").write_text('gpus_per_node = 4\ngpu = "H100"\n')
 
     def submit(*settings, code=0):
-        assert (
-            dispatch(["slurm", "submit", "run.toml", "--site=bare", "--island=1", "--dry-run", *settings])
-            == code
-        )
-        script, errors = capsys.readouterr()
-        return errors if code else {name: values[-1][1:] for name, values in options(script).items()}
+        monkeypatch.setattr(slurm, "start", start := Mock())
+        assert dispatch(["slurm", "submit", "run.toml", "--site=bare", "--island=1", *settings]) == code
+        errors = capsys.readouterr().err
+        if code:
+            return errors
+        _, chain, gap, _ = start.call_args.args
+        assert "--time-min" not in options(chain) and options(chain)["--nodes"] == ["=8"]
+        return {name: values[-1][1:] for name, values in options(gap).items()}
 
     return submit
 
@@ -44,15 +47,15 @@ def test_the_shortest_job_is_that_of_plan_and_outlasts_two_rejoins(submit, capsy
     minutes = int(submit()["--time-min"])
     assert minutes == math.ceil(island["shortest_job_s"] / 60) and 2 * island["rejoin_s"] < 60 * minutes
     assert int(submit("--model.flavor=0.6B")["--time-min"]) < minutes
-    assert submit("--slurm.time=30:00")["--time-min"] == "30:00"
+    assert submit("--slurm.time=30:00") == {}, "no gap is smaller than the chain's jobs"
+    assert submit("--slurm.time=30:00", "--slurm.min_nodes=4")["--time-min"] == "30:00"
 
 
 def test_only_backfill_makes_min_nodes_a_range(submit):
     fewer = ("--slurm.min_nodes=3", "--training.local_batch_size=1", "--training.global_batch_size=32")
     found = submit(*fewer)
     assert found["--nodes"] == "4-8" and "--ntasks-per-node" not in found
-    found = submit(*fewer, "--slurm.backfill=false")
-    assert found["--nodes"] == "8" and "--time-min" not in found
+    assert submit(*fewer, "--slurm.backfill=false") == {}
     with open("sites/bare.toml", "a") as profile:
         profile.write('partition = "big"\nqueues = [{ partition = "big", min_nodes = 6 }]\n')
     assert submit("--slurm.min_nodes=3")["--nodes"] == "6-8"
@@ -97,7 +100,7 @@ def test_an_island_that_joins_later_has_a_shortest_job_too(submit, capsys):
 def test_a_site_without_requeueing_gets_a_warning(submit, capsys, requeue):
     Path("sites/bare.toml").write_text(f'gpu = "H100"\nrequeue = {requeue}\n')
     assert dispatch(["slurm", "submit", "run.toml", "--site=bare", "--island=1", "--dry-run"]) == 0
-    assert ("each short start uses up a job" in capsys.readouterr().err) == (requeue == "false")
+    assert ("uses only one gap" in capsys.readouterr().err) == (requeue == "false")
 
 
 @pytest.mark.parametrize("time_min, is_noted", [("1:00", True), ("12:00:00", False)])

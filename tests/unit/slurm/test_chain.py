@@ -4,7 +4,7 @@ import re
 import shutil
 import subprocess
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -12,6 +12,7 @@ import pytest
 
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.slurm import chain, client, nodes, queued_scripts, stopping, trial
+from torchtitan_diloco.slurm.publish_options import publish_options
 
 RUN = """
 model.name = "llama3"
@@ -24,6 +25,7 @@ TWO_NODES = ("nodes = 1", "nodes = 2")
 EXCLUSIVE = ("nodes = 1", 'nodes = 1\nslurm.directives = ["--exclusive"]')
 """An edit that Slurm cannot apply to a queued job."""
 TRIAL = 999
+BACKFILL = ("--slurm.backfill", "--slurm.time=1:00:00", "--slurm.time_min=30")
 
 
 @dataclass
@@ -39,7 +41,7 @@ class Entry:
 class Slurm:
     """Answers the calls of `client`. It accepts ``limit`` jobs, and none while it has a ``refusal``.
 
-    It refuses to set the ``fixed`` field, and gives a trial job the reason ``verdict``.
+    It refuses to set the ``fixed`` field, and gives a trial job the reason ``verdict``, which may depend on its script.
     """
 
     def __init__(self, capsys):
@@ -51,6 +53,7 @@ class Slurm:
         self.fixed = "TimeLimit=9:00:00"
         self.trial = None
         self.verdict = "Priority"
+        self.accounting = "accounting_storage/slurmdbd"
         self._capsys = capsys
 
     def call(self, command, given="", environment=None):
@@ -62,7 +65,9 @@ class Slurm:
             raise client.Refused(f"sbatch failed: {self.refusal or 'QOSMaxSubmitJobPerUserLimit'}")
         if "--job-name=diloco-trial" in script:
             self.trial = script
-            self.jobs[TRIAL] = Entry(script, why=self.verdict)
+            self.jobs[TRIAL] = Entry(
+                script, why=self.verdict(script) if callable(self.verdict) else self.verdict
+            )
             return str(TRIAL)
         self.last += 1
         self.jobs[self.last] = Entry(script, options=tuple(words), folder=Path.cwd())
@@ -75,6 +80,8 @@ class Slurm:
         return "\n".join(f"{n}|{names[n]}|{job.state}|1:00|{job.why}|N/A" for n, job in self.jobs.items())
 
     def scontrol(self, words, _):
+        if words == ["show", "config"]:
+            return f"AccountingStorageType   = {self.accounting}"
         if words[0] != "update":
             return self.jobs[int(words[2])].script
         if self.refusal or self.fixed in words:
@@ -119,7 +126,7 @@ def slurm(tmp_path, monkeypatch, capsys):
     Path("sites/bare.toml").write_text("gpus_per_node = 1\nexclusive = false\n")
     slurm = Slurm(capsys)
     monkeypatch.setattr(client, "_call", slurm.call)
-    for module in (chain, client, stopping):
+    for module in (chain, client, stopping, trial):
         monkeypatch.setattr(module, "POLL_S", 0)
     slurm.submit()
     return slurm
@@ -473,11 +480,33 @@ def test_two_runs_of_one_file_that_have_trained_go_on_apart(slurm, monkeypatch, 
     assert "has jobs of this run too" in capsys.readouterr().err
 
 
-def test_another_range_of_nodes_replaces_the_jobs(slurm):
-    backfill = ("--slurm.backfill", "--slurm.time=1:00:00", "--slurm.time_min=30", "--slurm.min_nodes=1")
-    slurm.submit(*backfill, "--slurm.nodes=2")
-    slurm.submit(*backfill, "--slurm.nodes=3")
-    assert list(slurm.jobs) == [7, 8, 9] and slurm.updates == []
+def test_backfill_adds_one_gap_job_and_leaves_the_chain_its_place(slurm, capsys):
+    slurm.submit(*BACKFILL)
+    assert "gaps" not in slurm.submit(*BACKFILL) and list(slurm.jobs) == [1, 2, 3, 4]
+    assert ["--time-min" in queued_scripts.options(job.script) for job in slurm.jobs.values()] == [0, 0, 0, 1]
+    assert dispatch(["slurm", "status", "run.toml"]) == 0 and capsys.readouterr().out.count("for gaps") == 1
+    slurm.start(1)
+    slurm.submit(*BACKFILL, "--slurm.nodes=2")
+    assert list(slurm.jobs) == [1, 2, 3, 5] and "--nodes=2" in slurm.jobs[5].script
+    assert "--dependency=afterany:1,singleton" in slurm.jobs[5].options
+    slurm.submit("--slurm.time=1:00:00")
+    assert list(slurm.jobs) == [1, 2, 3]
+
+
+def test_an_edit_lets_a_running_gap_job_end_and_queues_another(slurm):
+    slurm.submit(*BACKFILL)
+    slurm.start(4)
+    edit(*OTHER_PORT)
+    assert "job 4 keeps its settings until the end of its gap" in slurm.submit(*BACKFILL)
+    slurm.submit(*BACKFILL)
+    assert list(slurm.jobs) == [1, 2, 3, 4, 5] and (FOLDER / "logs/4.drained").exists()
+    assert dispatch(["slurm", "drain", "run.toml"]) == 0
+    assert list(slurm.jobs) == [4] and slurm.jobs[4].signals == 1
+
+
+def test_a_full_queue_keeps_the_chain_without_a_gap_job(slurm):
+    slurm.limit = 3
+    assert "no job for gaps" in slurm.submit(*BACKFILL) and len(slurm.jobs) == 3
 
 
 @pytest.mark.parametrize("command, code", [("cancel", 2), ("drain", 2), ("status", 0)])
@@ -624,3 +653,66 @@ def test_a_chain_on_two_clusters_is_cancelled_without_other_jobs_of_the_same_id(
     monkeypatch.setattr(client, "_call", call)
     assert dispatch(["slurm", "cancel", "run.toml"]) == 0
     assert queues == {"home": {}, "a": {}, "b": {1: "thesis"}}
+
+
+@pytest.mark.parametrize("how", ["passes", "no database", "stays"])
+def test_an_invalid_account_counts_only_if_it_outlasts_the_backfill_scheduler(slurm, monkeypatch, how):
+    slurm.verdict = "InvalidAccount"
+    if how == "no database":
+        slurm.accounting = "(null)"
+    sleep = Mock()
+    if how == "passes":
+        sleep.side_effect = lambda _: sleep.call_count % 30 or setattr(slurm.jobs[TRIAL], "why", "Priority")
+    monkeypatch.setattr(trial, "time", Mock(sleep=sleep))
+    edited = slurm.submit("--slurm.time=3:00:00", code=2 * (how == "stays"))
+    slurm.jobs.clear()
+    monkeypatch.setattr(client, "submit_visible", lambda script: new_job(script, why="InvalidAccount"))
+    for said in (edited, slurm.submit()):
+        assert ("never start them (InvalidAccount); correct slurm.account" in said) == (how == "stays")
+        assert "slurm.qos" not in said
+
+
+def new_job(script, why):
+    return replace(client.await_visible(client.submit(script), ""), why=why)
+
+
+PUBLISHES = ("--checkpoint.enable", "--milestones.interval=500", "--milestones.command=true")
+PUBLISHES += ("--semi_sync.method=none", "--transport.kind=gloo", "--slurm.time=24:00:00")
+
+
+@pytest.mark.parametrize(
+    "settings, needs, forbids, chosen",
+    [
+        ([], "--qos=project", "none", "--partition=acc --qos=project"),
+        ([], "--gpus", "none", "--partition=acc --qos=project --gpus-per-node=1"),
+        (["--slurm.qos=huge"], "--qos", "huge", "--partition=acc --qos=project"),
+        (["--slurm.publish_directives=-p cpu"], "-p cpu", "none", "-p cpu"),
+        (["--slurm.publish_directives=-p cpu"], "--time=365", "none", "--time=365 -p cpu"),
+        (["--slurm.publish_directives=-p cpu"], "--qos", "none", "--partition=acc --qos=project -p cpu"),
+    ],
+)
+def test_the_publish_job_gets_the_most_modest_options_that_can_start(slurm, settings, needs, forbids, chosen):
+    slurm.jobs.clear()
+    Path("sites/bare.toml").write_text('partition = "acc"\nqos = "project"\n')
+    slurm.verdict = lambda script: "Priority" if needs in script and forbids not in script else "QOSMinGRES"
+    assert "warning" not in slurm.submit(*PUBLISHES, *settings)
+    given = ["-p cpu"] * ("cpu" in chosen)
+    assert publish_options(FOLDER / "logs", given) == chosen.split() and TRIAL not in slurm.jobs
+    slurm.trial = None
+    slurm.submit(*PUBLISHES, *settings)
+    assert slurm.trial is None, "the answer is known"
+
+
+@pytest.mark.parametrize("settings, code", [([], 0), (["--slurm.publish_directives=-p typo"], 2)])
+def test_a_publish_job_that_cannot_start_is_reported_but_the_chain_is_queued(slurm, settings, code):
+    slurm.jobs.clear()
+    slurm.verdict = "PartitionConfig"
+    assert "set slurm.publish_directives" in slurm.submit(*PUBLISHES, *settings, code=code)
+    assert list(slurm.jobs) == [4, 5, 6]
+
+
+def test_without_a_trial_the_publish_job_goes_where_the_training_job_is(tmp_path, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_PARTITION", "acc")
+    monkeypatch.setenv("SLURM_JOB_QOS", "project")
+    assert publish_options(tmp_path, ["--mem=1G"]) == ["--partition=acc", "--qos=project", "--mem=1G"]
+    assert publish_options(tmp_path, ["-p cpu"]) == ["-p", "cpu"]

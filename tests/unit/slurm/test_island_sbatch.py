@@ -193,13 +193,6 @@ def test_the_island_is_told_how_many_jobs_are_left(job: FakeSlurm, how: str, lef
 
 
 @pytest.mark.ci
-def test_a_short_start_does_not_count_the_jobs_left(job: FakeSlurm) -> None:
-    end = str(int(time.time()) + 3600)
-    job.run(rank='state done "${DILOCO_JOBS_LEFT-unset}"', backfill_s="864000 1800", SLURM_JOB_END_TIME=end)
-    assert job.state()["reason"] == "unset"
-
-
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "option, variables, code",
     [("--label", {}, 0), ("", {"SLURM_LABELIO": "1"}, 0), ("--garble", {}, 1)],

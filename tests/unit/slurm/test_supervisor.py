@@ -456,24 +456,42 @@ HOUR = 3600
 
 
 def in_gap(*settings: str, gap_s: int = HOUR, **values: str) -> Job:
-    """A job that has asked for a day on four nodes, and for at least half an hour."""
+    """A gap job that has asked for a day on four nodes, and for at least half an hour."""
+    values = {"gap": "yes", "requeue": "yes"} | values
     return Job("--slurm.nodes", "4", *settings, end=str(BEGIN + gap_s), backfill_s=f"{DAY} 1800", **values)
 
 
-def test_a_short_job_requeues_itself_until_it_has_had_its_time() -> None:
-    ends = [in_gap(gap_s=7 * HOUR).end("resume", saved=step).answer for step in (1, 2, 3, 4)]
+def test_a_job_of_0_9_requeues_itself_until_it_has_had_its_time() -> None:
+    jobs = [in_gap(gap_s=7 * HOUR, gap="", requeue="").end("resume", saved=step) for step in (1, 2, 3, 4)]
+    assert jobs[0].environment["starts_again"] == "yes"
+    ends = [job.answer for job in jobs]
     assert [end.get("requeue_job") for end in ends] == [["75"], ["75"], ["75"], None]
     assert not any("give_up" in end or "cancel_successors" in end for end in ends)
 
 
-def test_the_script_learns_at_the_launch_whether_a_short_job_will_start_again() -> None:
-    jobs = [in_gap(gap_s=7 * HOUR).end("resume", saved=step) for step in (1, 2, 3, 4)]
-    assert [job.environment["starts_again"] for job in jobs] == ["yes", "yes", "yes", ""]
-    assert in_gap(gap_s=DAY).environment["starts_again"] == ""
+def test_a_job_of_0_9_that_got_its_whole_time_makes_way_for_the_next() -> None:
+    assert "requeue_job" not in in_gap(gap_s=DAY - 600, gap="", requeue="").end("resume", saved=1).answer
 
 
-def test_a_job_that_got_its_whole_time_makes_way_for_the_next() -> None:
-    assert "requeue_job" not in in_gap(gap_s=DAY - 600).end("resume", saved=1).answer
+@pytest.mark.parametrize("gap_s", [7 * HOUR, DAY])
+def test_the_gap_job_requeues_itself_however_much_time_it_has_had(gap_s: int) -> None:
+    for step in range(1, 6):
+        assert in_gap(gap_s=gap_s).end("resume", saved=step).answer["requeue_job"] == ["75"]
+
+
+@pytest.mark.parametrize("state", ["resume", "running"])
+def test_a_gap_job_that_the_chain_displaces_has_not_failed(state: str) -> None:
+    for _ in range(5):
+        answer = in_gap().end(state, warned="1", displaced="1").answer
+        assert len(answer["requeue_job"]) == 1 and "give_up" not in answer
+
+
+def test_the_gap_job_and_the_chain_wait_for_a_correction_together() -> None:
+    Job(job="8").end("resume", "why", ALL_REJECTED, saved=40)
+    gap = in_gap()
+    assert gap.environment[AWAITS_CORRECTION]
+    assert "update_successors" not in gap.end("resume", "why", ALL_REJECTED).answer
+    assert Job(job="8").environment[AWAITS_CORRECTION]
 
 
 @pytest.mark.parametrize("how", ["terminated", "drained"])
@@ -505,11 +523,12 @@ def test_another_release_never_cancels_the_chain(has_checkpoint: bool) -> None:
         assert not {"give_up", "cancel_successors"} & job.answer.keys()
 
 
-def test_a_short_job_still_stops_the_chain_for_crashes_and_wrong_settings() -> None:
+def test_crashes_of_the_gap_job_neither_delay_the_chain_nor_count_against_it() -> None:
     ends = [in_gap("--slurm.restarts", "0").crash().answer for _ in range(3)]
     assert ["give_up" in end for end in ends] == [False, False, True]
-    assert not any("requeue_job" in end for end in ends)
-    assert in_gap().end("fatal", "why").answer["give_up"] == ["2", "why"]
+    assert not any("update_successors" in end for end in ends)
+    in_gap("--slurm.restarts", "0").crash()
+    assert "launch" in Job(job="8", tries="1").answer
 
 
 @pytest.mark.parametrize("left", ["a b", "a b c"])

@@ -464,7 +464,7 @@ class SlurmConfig:
     each option."""
     publish_directives: Annotated[list[str], SBATCH_OPTIONS] = field(default_factory=list)
     """sbatch options of the small job that runs the remaining `milestones.command` at the run's end, such as a partition
-    without GPUs. By default it has the run's account, one task, and 16 GB in the cluster's default partition."""
+    without GPUs. By default it has one task and 16 GB, with the training job's account, partition and QOS."""
     setup: Annotated[list[str], SHELL_LINES] = field(default_factory=list)
     """Shell lines that each job runs before the launch, for instance `module load ...`."""
     image: str = ""
@@ -476,13 +476,13 @@ class SlurmConfig:
     restarts: Annotated[int, AT_LEAST_0] = 3
     """Consecutive restarts inside a job that may leave no new checkpoint; 0 = a crash or a hang ends the job."""
     min_nodes: Annotated[int | None, AT_LEAST_1] = None
-    """Fewest nodes on which a job continues after nodes die or fail preflight, and with `backfill`, on which it starts;
+    """Fewest nodes on which a job continues after nodes die or fail preflight, and on which the job of `backfill` starts;
     absent = it needs all of its nodes."""
     backfill: bool = False
-    """Let a job start in a gap of the schedule, with as little as `time_min` and as few as `min_nodes`. Such a job requeues
-    itself until it has had its `time`."""
+    """Add a job that trains in gaps of the schedule while the chain waits, with as little as `time_min` and as few as
+    `min_nodes`."""
     time_min: Annotated[str, SLURM_TIME] = ""
-    """Shortest walltime of a job with `backfill`, D-HH:MM:SS or HH:MM:SS; "" = the shortest job that `plan` predicts for
+    """Shortest walltime of the job of `backfill`, D-HH:MM:SS or HH:MM:SS; "" = the shortest job that `plan` predicts for
     links of 1 Gbit/s."""
     keep_compile_cache: bool = True
     """Carry compiled kernels from each job to the next, in the island's folder."""
