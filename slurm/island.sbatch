@@ -443,7 +443,7 @@ release_gap_job() {
 # A requeued job would never get more time than it last had. A user may raise that only to the partition's limit, whatever the QOS.
 restore_walltime() {
     local partition
-    update_job "$SLURM_JOB_ID" "$backfill_time" 2>/dev/null && return
+    update_job "$SLURM_JOB_ID" "${backfill_time:-}" 2>/dev/null && return
     scontrol --all show partition "$SLURM_JOB_PARTITION" | read -r -d '' partition
     [[ $partition =~ MaxTime=([0-9:-]+) ]] && update_job "$SLURM_JOB_ID" "TimeLimit=${BASH_REMATCH[1]}" && return
     log "Slurm refuses $backfill_time, so this job's next start is no longer than the last"
