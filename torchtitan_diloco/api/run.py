@@ -13,7 +13,7 @@ from torchtitan_diloco.api.location import Location
 from torchtitan_diloco.api.repeats import replace_export
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.observe.reading import EventTail, curve
+from torchtitan_diloco.observe.reading import RESUMES, EventTail, curve
 from torchtitan_diloco.observe.scores import Score, scores
 from torchtitan_diloco.observe.summary.stored import by_island
 
@@ -98,13 +98,8 @@ class Run:
         Raises:
             UserError: The island has no folder here.
         """
-        folders = self._island_folders()
-        if island is None:
-            island = min(folders, default=0)
-        if island not in folders:
-            raise UserError(f"{self.folder} has no folder of island {island}; its islands are {self.islands}")
-        events = EventTail(folders[island] / "events.jsonl").read()
-        return (event for event in events if kind in (None, event["event"]))
+        log = self._log(island)
+        return log.read() if kind is None else log.read_kinds([kind])
 
     def curve(
         self, kind: Literal["training", "validation"] = "training", *, island: int | None = None
@@ -121,7 +116,8 @@ class Run:
             UserError: The kind is unknown, or the island has no folder here.
         """
         _require_choice("kind", kind, ("training", "validation"))
-        logged = curve(self.events(island=island), "inner" if kind == "training" else kind)
+        logged_as = "inner" if kind == "training" else kind
+        logged = curve(self._log(island).read_kinds([logged_as, *RESUMES]), logged_as)
         return {step: nan if event.get("loss") is None else event["loss"] for step, event in logged.items()}
 
     def evaluate(
@@ -243,6 +239,14 @@ class Run:
         )
         text, _ = call("generate", {"flags": flags, "prompt": prompt}, quiet=True)
         return str(text)
+
+    def _log(self, island: int | None) -> EventTail:
+        folders = self._island_folders()
+        if island is None:
+            island = min(folders, default=0)
+        if island not in folders:
+            raise UserError(f"{self.folder} has no folder of island {island}; its islands are {self.islands}")
+        return EventTail(folders[island] / "events.jsonl")
 
     def _island_folders(self) -> dict[int, Path]:
         return {island: path for place in self._locations for island, path in by_island(place.find())}

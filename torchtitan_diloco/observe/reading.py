@@ -4,10 +4,12 @@ import json
 import math
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from torchtitan_diloco.observe.events import describe_wait
 from torchtitan_diloco.observe.summary import records
@@ -19,6 +21,8 @@ _BLOCK = 1 << 20  # bytes of a log in memory at once
 _BATCH = 1000  # events that go to the summary at once, which is faster than one by one
 SILENT_S = 10.0
 """An island is silent after this many seconds plus three times its usual interval between `inner` events."""
+RESUMES = ("join", "rewind")
+"""The kinds of event that discard the steps after their own."""
 NUMBERS = ("t", "step", "steps", "tokens", "seconds", "round", "exchange_s", "stall_s")
 NEEDED: Mapping[str, tuple[str, ...]] = {
     "inner": ("t", "step"),
@@ -52,24 +56,45 @@ class EventTail:
         self._offset = offset
 
     def read(self) -> Iterator[Event]:
-        while lines := self._next_lines():
-            for line in lines:
+        while block := self._next_block():
+            for line in block.splitlines():
                 event = _json_object(line)
                 if event is None or not _is_event(event):
                     self.torn += bool(line.strip())
                 else:
                     yield event
 
-    def _next_lines(self) -> list[bytes]:
+    def read_kinds(self, kinds: Collection[str]) -> Iterator[Event]:
+        """Like ``read``, for the events of some kinds. Other lines are neither decoded nor counted in `torn`."""
+        words = [json.dumps(kind).encode() for kind in kinds]
+        while block := self._next_block():
+            for line in _lines_with(words, block):
+                event = _json_object(line)
+                if event is not None and _is_event(event) and event["event"] in kinds:
+                    yield event
+
+    def _next_block(self) -> bytes:
         try:
             with self.path.open("rb") as file:
                 file.seek(self._offset)
                 block = file.read(_BLOCK) + file.readline()
         except FileNotFoundError:
-            return []
+            return b""
         complete = block[: complete_length(block)]
         self._offset += len(complete)
-        return complete.splitlines()
+        return complete
+
+
+def _lines_with(words: Iterable[bytes], block: bytes) -> list[bytes]:
+    """Return the lines that contain any of ``words``, in their order."""
+    found = {}
+    for word in words:
+        end = 0
+        while (at := block.find(word, end)) >= 0:
+            begin = block.rfind(b"\n", 0, at) + 1
+            end = block.find(b"\n", at) + 1 or len(block)
+            found[begin] = block[begin:end]
+    return [found[begin] for begin in sorted(found)]
 
 
 def latest_event(path: Path, matches: Callable[[Event], bool]) -> Event | None:
@@ -98,12 +123,16 @@ def complete_length(lines: bytes) -> int:
 def curve(events: Iterable[Event], kind: str = "inner") -> dict[int, Event]:
     """Map each step to its latest event of a kind. A `join` or `rewind` discards earlier events beyond its step."""
     steps: dict[int, Event] = {}
+    order: list[int] = []  # the keys of ``steps``, so that a resume costs only the steps that it discards
     for event in events:
-        if event["event"] in ("join", "rewind"):
-            steps = {step: inner for step, inner in steps.items() if step <= event["step"]}
+        if event["event"] in RESUMES:
+            while order and order[-1] > event["step"]:
+                del steps[order.pop()]
         elif event["event"] == kind:
+            if event["step"] not in steps:
+                insort(order, event["step"])
             steps[event["step"]] = event
-    return dict(sorted(steps.items()))
+    return {step: steps[step] for step in order}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -424,13 +453,18 @@ def _is_event(event: Event) -> bool:
 
 
 def _has_numbers(value: Mapping[str, Any]) -> bool:
-    there = (value[name] for name in NUMBERS if value.get(name) is not None)
-    return all(isinstance(number, int | float) and math.isfinite(number) for number in there)
+    for number in map(value.get, NUMBERS):
+        if number is not None and not (isinstance(number, int | float) and math.isfinite(number)):
+            return False
+    return True
 
 
 def _json_object(line: bytes) -> Event | None:
     try:
-        value = json.loads(line)
+        value = msgspec.json.decode(line)
     except ValueError:
-        return None
+        try:
+            value = json.loads(line)  # which is slower, but accepts the NaN that Python writes
+        except ValueError:
+            return None
     return value if isinstance(value, dict) else None

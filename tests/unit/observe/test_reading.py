@@ -289,3 +289,20 @@ def test_the_latest_event_of_a_kind_is_sought_from_the_end(tmp_path, monkeypatch
     seen = []
     assert reading.latest_event(log, lambda event: not seen.append(event))["step"] == 999 and len(seen) < 10
     assert reading.latest_event(log, lambda event: event["event"] == "end") is None
+
+
+def test_only_the_lines_of_the_wanted_kinds_are_decoded(tmp_path, monkeypatch):
+    log = EventLog().start().join().train(30).event("drain", reason="inner").start().join(20)
+    path = log.train(2, loss=float("nan")).write(tmp_path)
+    with path.open("a") as file:
+        file.write('{"event": "inner", "st\n{"event": "join", "step": 21}')
+    kinds = ["inner", *reading.RESUMES]
+    expected = [json.dumps(event) for event in EventTail(path).read() if event["event"] in kinds]
+    decoded = []
+    decode = reading._json_object
+    monkeypatch.setattr(reading, "_BLOCK", 1000)
+    monkeypatch.setattr(reading, "_json_object", lambda line: decoded.append(line) or decode(line))
+    events = list(EventTail(path).read_kinds(kinds))
+    assert list(map(json.dumps, events)) == expected
+    assert not any(b'"round"' in line for line in decoded)
+    assert list(reading.curve(events)) == list(range(1, 22))
