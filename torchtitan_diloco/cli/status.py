@@ -14,7 +14,7 @@ from torchtitan_diloco.cli.arguments import (
     Parser,
     shown,
 )
-from torchtitan_diloco.cli.lighthouse_status import kept_status, read_status, remote_gloo_run
+from torchtitan_diloco.cli.lighthouse_status import config_of, kept_marks, read_marks, remote_gloo_run
 from torchtitan_diloco.cli.sources import SourceOptions
 from torchtitan_diloco.errors import EXIT_FAILED, UserError
 from torchtitan_diloco.net.mark_status import COLUMNS, marks_lines
@@ -38,7 +38,7 @@ class Status(SourceOptions):
     details: tyro.conf.FlagCreatePairsOff[bool] = False
     """Show every figure of the islands, with their token accounts and their held-out loss on each source."""
     check: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Print only the active alerts, and exit with 1 if there are any. Use this from cron."""
+    """Print only the active alerts, and exit with 1 if the run needs attention. Use this from cron."""
     ignore: Annotated[tuple[str, ...], shown("KIND...", "none")] = ()
     """The kinds of alert that --check ignores."""
     watch: tyro.conf.FlagCreatePairsOff[bool] = False
@@ -73,8 +73,19 @@ def main(argv: list[str]) -> int:
         raise UserError("--ignore needs --check")
     options.reject_unused(runs := [options.run, *options.more], options.serve)
     if not options.more and (config := remote_gloo_run(options.run)):
-        return show_marks(read_status(config), options)
-    read = options.open_together(runs)
+        return show_marks(read_marks(config)[0], options)
+    config = config_of(options.run)
+    read_events = options.open_together(runs)
+    # The Lighthouse's page grows with the run's age, so it is not polled.
+    kept = kept_marks(config) if config and not (options.watch or options.serve) else None
+
+    def read() -> Run:
+        run = read_events()
+        if config:
+            run.set_limits(config.alerts)
+        run.marked = kept[1].islands if kept else {}
+        return run
+
     first = run_status(read())
     if options.check:
         return check(first, options)
@@ -87,9 +98,9 @@ def main(argv: list[str]) -> int:
                 print(json.dumps(status), flush=True)
         else:
             show(updates, in_place=options.watch and sys.stdout.isatty(), details=options.details)
-            if not options.watch and (kept := kept_status(options.run)):
+            if kept:
                 print()
-                print_marks(kept)
+                print_marks(kept[0])
     return 0
 
 
@@ -105,18 +116,20 @@ def show_marks(status: dict[str, Any], options: Status) -> int:
     if options.json:
         print(json.dumps(status))
     else:
+        print(printable(f"{status['run']}: {status['verdict']['text']}"))
         print_marks(status)
+        for alert in status["alerts"]:
+            print(printable(alert_line(alert["kind"], alert["message"])))
     return 0
 
 
 def print_marks(status: dict[str, Any]) -> None:
     from torchtitan_diloco.observe.views.terminal import grids, wide_console
 
-    print(printable(f"{status['run']}, as its Lighthouse knows it"))
+    print("The run as its Lighthouse knows it:")
     console = wide_console()
     console.print(*grids(COLUMNS, status["islands"], console.width), "", sep="\n")
-    alerts = (alert_line(alert["kind"], alert["message"]) for alert in status["alerts"])
-    for line in (*marks_lines(status), *alerts):
+    for line in marks_lines(status):
         print(printable(line))
 
 
@@ -136,7 +149,7 @@ def check(status: dict[str, Any], options: Status) -> int:
 def follow(status: dict[str, Any], read: Callable[[], Run], interval_s: float) -> Iterator[dict[str, Any]]:
     """Yield updates until the run is done. During an outage, repeat the last one with a warning."""
     yield status
-    while {row["state"] for row in status["islands"]} - {"retired"} != {"done"}:
+    while {row["state"] for row in status["islands"]} - {"retired", "out of data"} != {"done"}:
         sleep(interval_s)
         try:
             status = run_status(read())

@@ -157,6 +157,7 @@ class Watches:
                 walltime_left_s=left_s,
                 is_outdated=unwatched_s > LEAST_S,
                 jobs_left=summary.jobs_left,
+                is_paused=summary.is_chain_stopped,
                 gave_up=summary.state == "stopped" and summary.unmerged_s is not None,
             )
         elif island in self.current:  # only an earlier hub has heard it

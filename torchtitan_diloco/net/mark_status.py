@@ -1,5 +1,7 @@
 """The state of a run as its Lighthouse knows it: each site, the holders of the newest model, and the amendments."""
 
+import math
+import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -12,11 +14,19 @@ from torchtitan_diloco.net.mark_queries import (
     requests_at,
 )
 from torchtitan_diloco.net.run_marks import Mark
+from torchtitan_diloco.observe.events import NO_DATA
+from torchtitan_diloco.observe.summary.island_log import LEASE_S
+from torchtitan_diloco.observe.summary.model import IslandReport, Summary
 from torchtitan_diloco.observe.views.tables import Column, count
 from torchtitan_diloco.outer.amendment_requests import describe
 from torchtitan_diloco.outer.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.settings_in_effect import settings_in_effect, with_pending, without_overruled
+
+MARK_DELAY_S = 7200.0
+"""The silence that marks alone cannot tell from training, because an island marks only after a merge."""
+OUT_OF_DATA = "its data has ended, so it trains no more; let its loader repeat, or give it more data"
+_HEARTBEAT = re.compile(r"island_(\d+):")
 
 COLUMNS = (
     Column("id", "island"),
@@ -59,6 +69,48 @@ def marks_status(
     }
 
 
+def marked_reports(
+    marks: Sequence[Mark], status: Mapping[str, Any], ages: Mapping[str, float] | None, now: float
+) -> dict[int, IslandReport]:
+    """Return the islands that have left a mark, in the form in which ``find_alerts`` judges them.
+
+    Args:
+        status: The result of ``marks_status``.
+        ages: The seconds since each replica's last heartbeat; None if the Lighthouse does not answer.
+    """
+    latest = latest_marks(marks)
+    rows = {row["id"]: row for row in status["islands"]}
+    mark_ages = {island: max(0.0, now - (mark.sent or now)) for island, mark in latest.items()}
+    training = [island for island in latest if rows[island]["state"] == "training"]
+    reports = {}
+    for island, mark in latest.items():
+        heard_s = _heartbeat_age(island, ages or {})
+        summary = Summary(origin=mark.sent, site=rows[island]["site"] or None, state="stopped")
+        summary.is_chain_stopped = mark.left_for == "pause"
+        summary.budget = status["token_budget"] and (status["token_budget"], mark.tokens)
+        report = reports[island] = IslandReport(summary, min(mark_ages[island], heard_s))
+        if status["is_finished"]:
+            summary.state = "done" if island in status["holders"] else "stopped"
+        elif mark.has_no_data:
+            summary.alerts = {NO_DATA: OUT_OF_DATA}
+        elif island in training and ages is None:
+            # One of the training islands marks for all of them.
+            summary.state = "training"
+            report.quiet_s = min(mark_ages[each] for each in training)
+            report.delay_s = MARK_DELAY_S
+        elif report.quiet_s < LEASE_S and not (mark.has_left and mark_ages[island] < LEASE_S):
+            summary.state = "training" if island in training else "waiting"
+        elif island in training or mark.left_for == "failure":
+            summary.state = "down"
+    return reports
+
+
+def _heartbeat_age(island: int, ages: Mapping[str, float]) -> float:
+    """Return the seconds since the latest heartbeat of any of an island's incarnations."""
+    named = ((_HEARTBEAT.match(replica), age_s) for replica, age_s in ages.items())
+    return min((age_s for name, age_s in named if name and int(name[1]) == island), default=math.inf)
+
+
 def _configured_budget(marks: Sequence[Mark], tokens: int | None) -> int:
     """Return the budget of a run in which the files decide it. ``tokens`` is that of the file here."""
     if not tokens:
@@ -94,7 +146,7 @@ def _state(mark: Mark | None) -> str:
     if mark.has_no_data:
         return "out of data"
     if mark.has_left or mark.ended:
-        return "stopped"
+        return {"failure": "down", "pause": "paused"}.get(mark.left_for, "stopped")
     return "training" if mark.since else "waiting"
 
 
@@ -117,4 +169,4 @@ def marks_lines(status: Mapping[str, Any]) -> Iterator[str]:
     # The budget has its own line, and a file can raise it.
     if in_effect := {key: value for key, value in status["settings_in_effect"].items() if key != TOKENS}:
         yield f"In effect, whatever the files say: {describe(in_effect)}"
-    yield "A training site marks every five minutes, and a killed job leaves no mark. For losses, run `status` at a site."
+    yield "One site marks every five minutes, and a killed job leaves no mark. For losses, run `status` at a site."

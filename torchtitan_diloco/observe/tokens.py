@@ -11,7 +11,7 @@ Cause = Literal[
 ]  # fmt: skip
 
 CAUSES: dict[str, str] = {
-    "crash": "a crash or a return to an earlier checkpoint",
+    "crash": "a crash, or the loss of its latest checkpoint",
     "stop": "the island stopped before its progress was merged, and the run moved on",
     "stale": "the island fell behind the run; check its link",
     "overwrite": 'results replaced the steps made during their exchange; set semi_sync.apply = "rebase", or with '
@@ -22,6 +22,9 @@ CAUSES: dict[str, str] = {
     "run_ended": "the run ended before they were merged",
     "rollback": "the run was rolled back",
     "fork": "the run continues from another history, which has more tokens",
+    # An island cannot know these two, so only the views count them.
+    "purge": "the island's folder was lost before its progress was merged",
+    "no_data": "the island's data ended before its progress was merged",
 }
 
 

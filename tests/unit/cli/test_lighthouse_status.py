@@ -1,10 +1,14 @@
 """On the Lighthouse's host, `status` shows the sites from their marks, and the other commands say where to go."""
 
 import json
+import time
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from harness.event_logs import EventLog
 from harness.ports import free_port
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
@@ -21,7 +25,8 @@ SCALE = "optimizer.lr_scale"
 BEHIND = Mark(
     0, 5, standing=80, since=1.0, place="a:/x", amendments={"2": {SCALE: 0.1}}, tokens=40, has_left=True
 )
-AHEAD = Mark(1, 5, standing=140, since=2.0, place="b:/y", amendments={"1": {SCALE: 0.5}}, tokens=70, sent=60)
+AHEAD = Mark(1, 5, standing=140, since=2.0, place="b:/y", amendments={"1": {SCALE: 0.5}}, tokens=70)
+HOUR = 3600
 
 
 @pytest.fixture
@@ -39,7 +44,7 @@ def command(tmp_path, monkeypatch, capsys):
 
 
 def test_each_site_the_newest_model_and_the_latest_request_are_shown(command):
-    said = command("status run.toml", BEHIND, AHEAD)
+    said = command("status run.toml", BEHIND, replace(AHEAD, sent=60))
     for part in (
         "0 lumi stopped - 40 a:/x",
         "1 leonardo training 1970-01-01 00:01 70 b:/y",
@@ -74,6 +79,52 @@ def test_check_reports_a_site_without_data_until_the_run_has_finished(command):
         "status run.toml --check", ended, AHEAD, code=1
     )
     assert command("status run.toml --check", ended, Mark(1, 5, standing=200, ended=3.0)) == ""
+
+
+@pytest.mark.parametrize(
+    "left_for, hours, verdict",
+    [
+        (None, 1, "training"),
+        (None, 3, "needs attention"),
+        ("", 23, "waiting (no island is running)"),
+        ("", 25, "needs attention"),
+        ("pause", 500, "waiting (paused)"),
+        ("failure", 0.1, "needs attention"),
+    ],
+)
+def test_the_marks_are_judged_like_events(command, left_for, hours, verdict):
+    last = replace(
+        AHEAD, sent=time.time() - hours * HOUR, has_left=left_for is not None, left_for=left_for or ""
+    )
+    assert command("status run.toml", last).startswith(f"run: {verdict}")
+    is_alarm = verdict == "needs attention"
+    assert (
+        "[site_gone]: island 1 (leonardo)" in command("status run.toml --check", code=is_alarm)
+    ) == is_alarm
+
+
+def test_a_site_may_wait_for_as_long_as_the_file_says(command):
+    Path("run.toml").write_text(Path("run.toml").read_text() + f"alerts = {{ queue_s = {72 * HOUR} }}")
+    assert command("status run.toml --check", replace(BEHIND, sent=time.time() - 70 * HOUR)) == ""
+
+
+@pytest.mark.ci
+def test_the_heartbeats_tell_a_killed_site_from_one_that_has_not_marked_for_long(command):
+    from torchft.coordination import LighthouseClient, LighthouseServer
+
+    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
+    try:
+        port = server.address().rpartition(":")[2]
+        Path("run.toml").write_text(RUN.format(port=port))
+        LighthouseClient(f"http://127.0.0.1:{port}", timedelta(seconds=30)).heartbeat("island_1:job-1")
+        marks = [replace(AHEAD, island=island, sent=time.time() - 72 * HOUR) for island in (0, 1)]
+        said = command("status run.toml --check", *marks, code=1)
+        assert "island 0 (lumi) has crashed" in said and "3.0 days" in said and "island 1" not in said
+        # The host's own island has events, and the marks speak for the other one.
+        EventLog(1, 3, time.time()).start(method="diloco").write(Path("outputs/run"))
+        assert command("status run.toml --check", code=1) == said
+    finally:
+        server.shutdown()
 
 
 def test_check_reports_a_failed_thread(command):

@@ -42,7 +42,7 @@ def test_a_certificate_is_an_alert_from_two_weeks_before_its_end_until_it_is_ren
 
 def test_report_counts_the_crashes_of_the_hub_and_not_its_clean_stops(tmp_path):
     log, hub, clock = EventLog(0, 1).start().join().train(100), a_hub(), Clock()
-    log.write(tmp_path)
+    log.event("end").write(tmp_path)
     (folder := tmp_path / "syncer").mkdir()
     clock.t = log.t - 100
     health = HubHealth(hub.run, folder, "", clock)

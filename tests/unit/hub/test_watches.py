@@ -147,6 +147,12 @@ def test_reports_may_queue_behind_a_state_in_the_spool(tmp_path):
     assert site.silence(10 * MINUTE) == set() and site.silence(HOUR) == {"site_gone"}
 
 
+def test_a_site_that_was_drained_may_stay_away():
+    site = Site(jobs_left=0).settled()
+    site.builder.summary.is_chain_stopped = True
+    assert site.stop() | site.run(48 * HOUR, trains=False, report_s=0, tick_s=HOUR) == set()
+
+
 def test_a_start_up_that_hangs_is_an_alert():
     assert Site().run(62 * MINUTE, trains=False, report_s=MINUTE, tick_s=MINUTE) == {"site_gone"}
 

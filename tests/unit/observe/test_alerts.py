@@ -97,7 +97,7 @@ def test_islands_that_take_turns_share_one_held_out_curve():
 
 def test_waiting_through_an_outage_does_not_raise_the_limit_for_a_merge():
     log = started(sync_every=200).train(40).train(1, seconds=183.0).event("drain")
-    assert active(log, after_s=HOUR) == [("no_merge", None)]
+    assert [alert.kind for alert in find_alerts(read(log, after_s=HOUR))] == ["no_merge"]
 
 
 def test_a_dropped_delta_is_forgotten_once_late_ones_are_merged():
@@ -185,7 +185,7 @@ def test_no_recent_merge():
     logs = [started(i, 2).train(20).event("drain") for i in range(2)]
     assert active(*logs, after_s=600) == []
     (alert,) = find_alerts(read(*logs, after_s=5 * HOUR))
-    assert "no merge for 5.0 h: no island is running" in alert.message and alert.active
+    assert "no merge for 5.0 h: no island is running" in alert.message and not alert.active
     assert active(logs[0].start(5 * HOUR), logs[1]) == [], "it has left the queue"
     logs[0].start(HOUR).join(20).train(9)
     assert active(*logs) == [("no_merge", None)]
@@ -195,22 +195,26 @@ def test_no_recent_merge():
 
 @pytest.mark.parametrize("fields", [{"sync_every": 5000}, {"transport": "spool"}, {"method": "none"}])
 def test_rare_merges_are_not_overdue(fields):
-    assert active(started(**fields).train(5), after_s=HOUR) == []
+    log = started(**fields).train(5)
+    assert active(log.event("waiting", HOUR, since=log.t)) == []
 
 
 def test_an_amended_interval_is_not_overdue():
     log = started().train(15).event("amend", changes={"semi_sync.sync_every": [10, 5000]})
-    assert active(log, after_s=HOUR) == []
+    assert active(log.event("waiting", HOUR, since=log.t)) == []
 
 
-@pytest.mark.parametrize("end", ["drain", "error"])
-def test_a_queued_site_cannot_tell_whether_the_others_merge_but_their_hub_can(end):
-    log = started(0, 2).train(20).event(end)
-    assert active(log, after_s=5 * HOUR) == []
+def test_a_queued_site_cannot_tell_whether_the_others_merge_but_their_hub_can():
+    def remarks():
+        return [alert.message for alert in find_alerts(read(log, after_s=5 * HOUR)) if not alert.active]
+
+    log = started(0, 2).train(20).event("drain")
+    assert "cannot see whether the others merge" in remarks()[0]
     (RUN / "syncer").mkdir()
-    for age_s, expected in ((60, []), (4 * HOUR, [("no_merge", None)])):
-        save_hub_report(RUN / "syncer", HubReport(log.t + 5 * HOUR, merge_age_s=age_s))
-        assert active(log, after_s=5 * HOUR) == expected
+    save_hub_report(RUN / "syncer", HubReport(log.t + 5 * HOUR, merge_age_s=60))
+    assert remarks() == []
+    save_hub_report(RUN / "syncer", HubReport(log.t + 5 * HOUR, merge_age_s=4 * HOUR))
+    assert "no merge for 4.0 h: no island is running" in remarks()[0]
 
 
 def test_different_inner_optimizers_of_running_islands():
@@ -223,10 +227,11 @@ def test_different_inner_optimizers_of_running_islands():
     assert find_alerts(read(logs[0], logs[1].start(optimizer={"optimizer.lr": "1"}))) == []
 
 
-def test_an_island_that_never_returns_stops_alerting():
-    good, bad = started(0, 2), started(1, 2).event("error", kind="config", message="outliers")
-    assert active(good.train(10), bad) == [("failed", 1)]
-    assert active(good.start(100 * HOUR).join(10).train(10), bad) == []
+def test_of_an_island_that_never_returns_only_its_failure_remains():
+    bad = started(1, 2).event("alert", kind="disk", message="full").event("error", kind="config", message="x")
+    good = started(0, 2)
+    assert active(good.train(10), bad) == [("failed", 1), ("disk", 1)]
+    assert active(good.start(100 * HOUR).join(10).train(10), bad) == [("failed", 1)]
 
 
 def test_a_refused_checkpoint_is_an_alert_until_one_is_saved():

@@ -4,6 +4,7 @@ import csv
 import json
 import subprocess
 import sys
+import time
 import zipfile
 from pathlib import Path
 
@@ -104,7 +105,7 @@ def test_terminal_markup_stays_text(capsys):
 
 
 def test_watch_survives_an_outage_and_ends_with_the_run(capsys, monkeypatch):
-    path = EventLog(islands=1).start().train(1).write(Path("run"))
+    path = EventLog(islands=1, t=time.time()).start().train(1).write(Path("run"))
     changes = [path.unlink, lambda: EventLog(islands=1).start().train(2).event("end").write(Path("run"))]
     monkeypatch.setattr(status, "sleep", lambda _: changes.pop(0)())
     assert dispatch(["status", "run", "--watch", "--json"]) == 0

@@ -74,7 +74,7 @@ def test_a_site_that_loses_its_disk_with_every_job_keeps_a_bounded_history(repor
     assert summary.account.merged == 200 * TOKENS and len(summary.held_out.all()) == 10
 
 
-@pytest.mark.parametrize("merged, lost", [(0, 7), (3, 4), (5, 2), (500, 2)])
+@pytest.mark.parametrize("merged, lost", [(0, {"purge": 5}), (3, {"purge": 2}), (5, {}), (500, {})])
 def test_the_pending_tokens_of_a_lost_log_are_not_lost_if_the_hub_has_merged_them(report_of, merged, lost):
     counts = {"steps": 20, "trained": 107, "merged": 100, "lost": {"crash": 2}}
     first = EventLog().start().join().train(20).event("account", counts=counts)
@@ -82,7 +82,7 @@ def test_the_pending_tokens_of_a_lost_log_are_not_lost_if_the_hub_has_merged_the
     hub = HubState(EPOCH, merged_tokens=100 + 20 * TOKENS + merged)
     run = Run("run", {0: latest.aged(EPOCH)}, hub_state=hub)
     whole = run_account(run, accounts_of(run))
-    assert (whole.pending, whole.lost) == (0, {"crash": lost})
+    assert (whole.pending, whole.lost) == (0, {"crash": 2} | lost)
 
 
 def test_a_later_rollback_discards_the_steps_of_the_lost_log(report_of):

@@ -22,7 +22,7 @@ def run(tmp_path):
         step = log.step
         log.start(100).join(step)
     log.train(10).write(tmp_path)
-    return RunFolder(tmp_path).read()
+    return RunFolder(tmp_path, now=lambda: log.t).read()
 
 
 def panels(page):

@@ -35,7 +35,7 @@ def test_one_long_wait_does_not_set_the_speed_of_an_island(tmp_path):
     log.write(tmp_path)
     assert rows(tmp_path, log.t)[0]["tokens_per_s"] == 100
     log.event("end").write(tmp_path)
-    assert rows(tmp_path, log.t)[0]["tokens_per_s"] == 100
+    assert rows(tmp_path, log.t)[0]["tokens_per_s"] is None
 
 
 def test_every_figure_of_the_status(tmp_path):

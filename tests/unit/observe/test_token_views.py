@@ -79,7 +79,7 @@ def test_different_final_models_are_a_warning(digests):
 
 def test_an_alert_stays_until_it_is_cleared():
     log = trained(islands=1)
-    log.event("alert", kind="alone", message="no hub").train(1).write(RUN)
+    log.event("alert", kind="alone", message="no hub").train(1).event("end").write(RUN)
     assert status()["warnings"] == ["island 0: no hub"]
     log.event("alert", kind="alone", message="").write(RUN)
     assert status()["warnings"] == []

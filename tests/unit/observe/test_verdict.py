@@ -68,20 +68,7 @@ def test_a_queued_site_does_not_speak_for_the_others(verdict):
     log = trained(100, **JOB).event("drain")
     assert verdict(log, after_s=9000) == "waiting (not running here), last seen at 10% of 1,000 steps"
     assert verdict(log, after_s=9000, at_hub=True) == "waiting (no island is running), 10% of 1,000 steps"
-    assert verdict(log, after_s=90_000, at_hub=True) == "needs attention (no_merge), 10% of 1,000 steps"
-
-
-@pytest.mark.parametrize(
-    "last_event, jobs_left, expected",
-    [
-        ("drain", 0, "needs attention (island 0 has no job left)"),
-        ("error", None, "needs attention (island 0: down)"),
-        ("error", 2, "waiting (not running here)"),
-    ],
-)
-def test_a_site_needs_attention_unless_a_job_follows(verdict, last_event, jobs_left, expected):
-    log = trained(100, **JOB | {"jobs_left": jobs_left}).event(last_event)
-    assert verdict(log, after_s=700).startswith(expected)
+    assert verdict(log, after_s=90_000, at_hub=True) == "needs attention (site_gone), 10% of 1,000 steps"
 
 
 def test_one_site_is_enough_to_train_and_an_alert_comes_first(verdict):

@@ -268,11 +268,12 @@ class Membership:
             silent = self._now() - entry.heard
             if entry.phase not in PRESENT:
                 continue
-            if silent > (entry.lease_s or self._lease_s):
+            # The reasons are shown for as long as the island is away, so they name the limits and no age.
+            if silent > (lease_s := entry.lease_s or self._lease_s):
                 setting = "spool_timeout_s" if entry.lease_s else "heartbeat_timeout_s"
-                entry.why = f"no heartbeat for {silent:.1f} s (hub.{setting})"
+                entry.why = f"no heartbeat arrived in time (hub.{setting} = {lease_s:g})"
             elif entry.idle_s > self._hang_s:
-                entry.why = f"its training loop has not moved for {entry.idle_s:.0f} s (hub.hang_timeout_s)"
+                entry.why = f"its training loop stopped moving (hub.hang_timeout_s = {self._hang_s:g})"
             else:
                 continue
             entry.phase = Phase.LOST

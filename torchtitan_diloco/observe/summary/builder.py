@@ -53,6 +53,8 @@ class SummaryBuilder(Struct):
     summary: Summary = field(default_factory=Summary)
     zero: float = 0.0
     """Epoch seconds of time 0 on the clock of the latest event."""
+    jobs_at_start: int | None = None
+    """``Summary.jobs_left`` as the latest job has counted them."""
     _joined: bool = False
     _async_checkpoint: bool = False
     _lost_count: bool = False  # whether a restart lost part of the trainer's token count
@@ -445,7 +447,7 @@ class SummaryBuilder(Struct):
         summary.method, summary.site = event.method or summary.method, event.site
         summary.state, summary.reason, summary.interval_s = "starting", "", 0.0
         summary.deadline = event.deadline and event.deadline - self.zero
-        summary.jobs_left = event.jobs_left
+        summary.jobs_left = self.jobs_at_start = event.jobs_left
         summary.run_steps = event.run_steps
         summary.last_step = event.last_step
         summary.weighting = event.weighting
@@ -545,6 +547,6 @@ def _is_freeze(gap_s: float, usual_s: float) -> bool:
 
 def outage_cause(state: str) -> str:
     """Return the cause of the time lost while an island is not running."""
-    return {"stopped": "stopped", "done": "stopped", "retired": "stopped", "silent": "unresponsive"}.get(
-        state, "crash"
-    )
+    if state in ("stopped", "done", "retired", "out of data"):
+        return "stopped"
+    return "unresponsive" if state == "silent" else "crash"

@@ -113,7 +113,7 @@ def _carried_account(past: Summary, now: Summary) -> TokenCounts | None:
     if now.account and inherited > past.account.trained / 2 and now.account.merged >= past.account.merged:
         return None
     # The unmerged work was in the lost checkpoints.
-    return total([past.account, TokenCounts(lost={"crash": past.account.pending})])
+    return total([past.account, TokenCounts(lost={"purge": past.account.pending})])
 
 
 def _account_after(carried: TokenCounts | None, own: TokenCounts) -> TokenCounts:

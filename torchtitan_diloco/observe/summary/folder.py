@@ -11,8 +11,6 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.island_log import IslandLog
@@ -50,8 +48,6 @@ class RunFolder:
             for i, log in self._logs.items():
                 # The hub's copy may have the history of a log that the island has lost.
                 report = log.report(now)
-                if report.summary.jobs_left and log.path.with_name("stop").exists():  # its chain is drained
-                    report = replace(report, summary=replace(report.summary, jobs_left=0))
                 stored[i] = stored[i].followed_by(now, report) if i in stored else Received(now, report)
             islands = {i: received.aged(now) for i, received in stored.items()}
         except OSError as error:

@@ -5,6 +5,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Self
 
+from msgspec.structs import replace
+
+from torchtitan_diloco.observe.chain_record import ChainRecord, is_chain_stopped, read_chain
 from torchtitan_diloco.observe.reading import complete_length
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.cache import load_summary, store_summary
@@ -31,6 +34,7 @@ class IslandLog:
         self._island, self._points = island, points
         self._is_own = is_own
         self._first_line: bytes | None = None
+        self._chain = ChainRecord()
         self._continue(SummaryBuilder(island, points), 0)
 
     def _continue(self, builder: SummaryBuilder, offset: int) -> None:
@@ -70,7 +74,19 @@ class IslandLog:
                 store_summary(self.path, file, self._builder, self._offset, beside_log=self._is_own)
                 self._stored = self._offset
         self._may_store = self._is_own
+        self._follow_chain()
         return self
+
+    def _follow_chain(self) -> None:
+        """Correct the latest job's count of its successors by what has been done to the chain since."""
+        summary = self.summary
+        self._chain = read_chain(self.path.parent)
+        summary.is_chain_stopped = is_chain_stopped(self.path.parent, summary.incarnation)
+        summary.jobs_left = self._builder.jobs_at_start
+        if summary.jobs_left is not None and summary.is_chain_stopped:
+            summary.jobs_left = 0
+        elif summary.jobs_left is not None and self._chain.incarnation == summary.incarnation:
+            summary.jobs_left = self._chain.pending
 
     def add_unwritten(self, length: int, lines: bytes) -> None:
         """Read the ``lines`` that wait to be appended after ``length`` bytes. They are not read again from the file.
@@ -103,4 +119,12 @@ class IslandLog:
         with suppress(FileNotFoundError):
             alive = now - self.path.with_name("lease.json").stat().st_mtime < LEASE_S
         # A live island's file time is right even if its clock is not. Any other file may be a copy.
-        return IslandReport(self.summary, file_age_s if alive else self.quiet_s(now) or file_age_s, alive)
+        quiet_s = file_age_s if alive else self.quiet_s(now) or file_age_s
+        chain = self._chain
+        report = IslandReport(self.summary, quiet_s, alive, queue_s=chain.queue_s, startup_s=chain.startup_s)
+        is_queued_anew = chain.pending and not chain.running and chain.log_bytes == self._on_disk
+        if is_queued_anew and not (alive or self.summary.is_chain_stopped or self.summary.state == "done"):
+            # The operator has dealt with whatever ended the last job.
+            report.summary = replace(self.summary, state="stopped", reason="submitted again", alerts={})
+            report.queued_s = max(1.0, now - chain.at)
+        return report

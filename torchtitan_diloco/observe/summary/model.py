@@ -7,7 +7,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
-from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S
+from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S, AlertsConfig
 from torchtitan_diloco.durations import usual_s
 from torchtitan_diloco.observe.summary.series import Series, Timeline
 from torchtitan_diloco.observe.summary.watch import Watch
@@ -28,7 +28,7 @@ UNVERSIONED = "0.3.0 or older"
 """Stands for the version in an event log or a stored report that has none."""
 ACTIVE = ("starting", "training", "waiting", "healing", "unmerged")
 """The states of a running island. Only views use "unmerged"."""
-STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "done", "retired", "unknown")
+STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "out of data", "done", "retired", "unknown")
 
 CAUSES = {
     "exchange": "waiting",
@@ -142,6 +142,7 @@ class Summary(Struct):
         package_version: That of the latest incarnation; "" if unknown.
         merge_tokens: Slot of ``merges`` -> the tokens of all its deltas and of the island's own. 0 stands for unknown.
         jobs_left: The jobs of its Slurm chain after the latest one; None if unknown.
+        is_chain_stopped: Whether that chain was drained or cancelled. Unless the island has failed, that was on purpose.
         unmerged_s: Its training time without a merge, from its `unmerged` event until its work is merged again.
         weighting: The rule by which merges weigh deltas; "" if unknown.
         stride: The run's steps per step of the island with ``semi_sync.keep_pace``, and otherwise 0.
@@ -246,6 +247,7 @@ class Summary(Struct):
     nodes: int = 0
     node_s: float = 0.0
     trained_node_s: float = 0.0
+    is_chain_stopped: bool = False
 
     def delay_share(self) -> float | None:
         """Return the delay as a share of the sync interval. It exceeds 1 if the island misses rounds."""
@@ -285,6 +287,8 @@ class IslandReport(Struct):
         delay_s: How much of ``quiet_s`` may be due to the reporting interval.
         retired: Whether the hub no longer has a token for the island.
         unmerged_s: Its training time without a merge, if the hub finds that too long or has dropped the island.
+        queued_s: Seconds since `slurm submit` queued it again, if it has written no event since.
+        queue_s, startup_s: The limits in [alerts], for a view without a hub.
     """
 
     summary: Summary = field(default_factory=Summary)
@@ -293,6 +297,9 @@ class IslandReport(Struct):
     delay_s: float = 0.0
     retired: bool = False
     unmerged_s: float | None = None
+    queued_s: float | None = None
+    queue_s: float = QUEUE_S
+    startup_s: float = STARTUP_S
 
 
 class Outage(Struct):
@@ -356,6 +363,7 @@ class Run(Struct):
 
     Attributes:
         lighthouse_alert: The failure of a thread in the Lighthouse, if that shares the run's folder.
+        marked: The islands as that Lighthouse knows them. Only alerts use them, for the islands without events here.
     """
 
     name: str
@@ -363,6 +371,7 @@ class Run(Struct):
     hub: HubReport | None = None
     hub_state: HubState | None = None
     lighthouse_alert: str = ""
+    marked: dict[int, IslandReport] = {}
 
     def expect(self, count: int = 0) -> None:
         """Add the missing islands, up to ``count`` or the number that the others name, and sort by id."""
@@ -370,6 +379,12 @@ class Run(Struct):
         self.islands = {
             i: self.islands.get(i, IslandReport()) for i in sorted({*range(count), *self.islands})
         }
+
+    def set_limits(self, limits: AlertsConfig) -> None:
+        """Judge the islands by the [alerts] of the run's file, unless a hub has its own."""
+        for report in self.islands.values():
+            report.queue_s = limits.queue_s
+            report.startup_s = limits.startup_s
 
     def summaries(self) -> dict[int, Summary]:
         """Return the summaries of the islands that have events."""

@@ -1,7 +1,8 @@
-"""Decide whether an island is gone or trains unmerged, from what its hub sees. The functions here are pure.
+"""Decide whether an island is gone or trains unmerged. The functions here are pure.
 
 The hub passes each island's ``Facts`` to ``advance`` every second, and stores the resulting ``Watch``. Durations count only
-the time in which the hub runs, because no island can be heard or merged while it is down.
+the time in which the hub runs, because no island can be heard or merged while it is down. Without a hub,
+``views.absence`` derives the ``Watch`` from the island's events or marks.
 """
 
 from typing import Literal
@@ -20,6 +21,8 @@ DOWNLOAD_S = 6 * 3600.0
 """The longest time that an island may download the run's state without being merged."""
 JOB_END_S = 120.0
 """An island that was last heard this close to the end of its job has reached its walltime."""
+IDLE_S = 60.0
+"""The limit on silence after a crash outside Slurm, if no other island is running. It lets `run` restart the island."""
 
 Activity = Literal["absent", "starting", "downloading", "waiting", "training", "crashed", "stopped", "ended"]
 
@@ -37,8 +40,9 @@ class Facts(Struct, frozen=True):
         delay_s: The time that its link usually adds to a sync interval.
         backlog_s: The time that a spool may need for the state that waits in it. Reports queue behind such a transfer.
         walltime_left_s, jobs_left: The rest of its job when it was last heard, and the jobs after it; None if unknown.
-        gave_up: Whether it has stopped because its work was not merged.
+        gave_up: Whether it has stopped because it could not join or its work was not merged. Its job then requeues itself.
         is_outdated: Whether the hub was down for long since then, or restored from a backup, and may have missed a report.
+        is_paused: Whether the operator has stopped it, so that no further job is expected.
     """
 
     activity: Activity = "absent"
@@ -51,6 +55,7 @@ class Facts(Struct, frozen=True):
     jobs_left: int | None = None
     gave_up: bool = False
     is_outdated: bool = False
+    is_paused: bool = False
 
 
 class Watch(Struct, frozen=True):
@@ -106,11 +111,27 @@ def advance(watch: Watch, facts: Facts, now: float) -> Watch:
     return replace(after, is_unmerged=is_unmerged)
 
 
-def judge(watch: Watch, queue_s: float = QUEUE_S, startup_s: float = STARTUP_S) -> dict[str, str]:
-    """Return the island's alerts, as messages by kind. The limits are those of [alerts]."""
-    found = {"site_gone": _why_gone(watch, queue_s, startup_s)}
+def judge(
+    watch: Watch,
+    queue_s: float = QUEUE_S,
+    startup_s: float = STARTUP_S,
+    *,
+    has_hub: bool = True,
+    is_run_idle: bool = False,
+) -> dict[str, str]:
+    """Return the island's alerts, as messages by kind.
+
+    Args:
+        queue_s, startup_s: The limits in [alerts].
+        has_hub: Whether a hub is the observer, which decides the remedies.
+        is_run_idle: Whether no island is known to be running.
+    """
+    found = {"site_gone": _why_gone(watch, queue_s, startup_s, has_hub, is_run_idle)}
     if watch.is_unmerged:
-        found["unmerged"] = describe_unmerged(watch.unmerged_s)
+        found["unmerged"] = (
+            f"has trained for {duration(watch.unmerged_s)} without its work being merged; check its log and its link"
+            + " to the hub" * has_hub
+        )
     elif watch.download_s > DOWNLOAD_S:
         found["unmerged"] = (
             f"has been downloading the run's state for {duration(watch.download_s)}; check its link"
@@ -118,27 +139,27 @@ def judge(watch: Watch, queue_s: float = QUEUE_S, startup_s: float = STARTUP_S) 
     return {kind: text for kind, text in found.items() if text}
 
 
-def describe_unmerged(seconds: float) -> str:
-    return f"has trained for {duration(seconds)} without its work being merged; check its log and its link to the hub"
-
-
-def _why_gone(watch: Watch, queue_s: float, startup_s: float) -> str:
+def _why_gone(watch: Watch, queue_s: float, startup_s: float, has_hub: bool, is_run_idle: bool) -> str:
     facts = watch.facts
     silence = duration(watch.silent_s)
-    is_silent = watch.silent_s > watch.limit_s
+    has_slurm = facts.walltime_left_s is not None or facts.jobs_left is not None
+    has_halted_run = is_run_idle and facts.activity == "crashed" and not has_slurm
+    is_silent = watch.silent_s > (IDLE_S if has_halted_run else watch.limit_s)
     is_at_walltime = facts.walltime_left_s is not None and facts.walltime_left_s <= JOB_END_S
+    give_up = "retire it with `hub revoke`" if has_hub else "pause it with `slurm drain` at its site"
+    if facts.is_paused and (is_silent or facts.activity == "stopped"):
+        return ""
     if facts.activity in ("absent", "stopped") or (is_silent and is_at_walltime):
         if facts.jobs_left == 0 and not facts.gave_up:
-            return (
-                "has stopped, and its chain has no job left; submit it again, or retire it with `hub revoke`"
-            )
+            return f"has stopped, and its chain has no job left; submit it again, or {give_up}"
         if watch.silent_s > queue_s:
             return (
-                f"has not run for {silence} (alerts.queue_s); check the site's queue and the log of its last job, or "
-                "retire it with `hub revoke`"
+                f"has not run for {silence} (alerts.queue_s); check the site's queue and the log of its last job"
+                + f", or {give_up}" * has_hub
             )
     elif is_silent and facts.activity == "crashed":
-        return f"has crashed or is cut off, and has not been heard for {silence}; check its job, and its forwarder or mirror"
+        suspects = "its job, and its forwarder or mirror" if has_hub else "its job and its log"
+        return f"has crashed or is cut off, and has not been heard for {silence}; check {suspects}"
     elif is_silent and facts.is_outdated:
         return (
             f"has not been heard for {silence}, and its job may have ended while the hub was down; unless its next job is "

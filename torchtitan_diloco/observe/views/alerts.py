@@ -1,4 +1,7 @@
-"""Conditions that threaten a run's result. `run`, `status`, the dashboard and /metrics all show this list.
+"""Conditions that threaten a run's result. ``find_alerts`` is the only judge of a run and its islands.
+
+The verdict, `status --check`, the pushed messages, /metrics and `report` all follow from its list, whether the run was read
+from folders, from a hub or from a Lighthouse's marks.
 
 An island raises what only it can know with ``Trace.alert``, and the hub with ``hub.health``. The rules here derive the rest
 from the run's summaries, so an alert ends as soon as its cause does. To add one, add a rule to ``RULES``.
@@ -11,7 +14,8 @@ from dataclasses import dataclass, replace
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.observe.events import MILESTONE_COMMAND, NO_DATA, NOT_JOINED
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
-from torchtitan_diloco.observe.summary.watch import describe_unmerged, judge
+from torchtitan_diloco.observe.views.absence import has_died, judge_island
+from torchtitan_diloco.observe.views.completion import has_ended
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.loss_checks import diverged_held_out, diverged_training, rising_held_out
 from torchtitan_diloco.observe.views.states import WARMUP_S, current, is_finished, running, state_of
@@ -61,8 +65,9 @@ class Alert:
 
 
 def find_alerts(run: Run) -> list[Alert]:
+    """Return the alerts of a run and its islands. The run needs attention if any of them is active."""
     found = [alert for rule in RULES for alert in rule(run)]
-    if is_finished(run):
+    if has_ended(run):
         return [alert if alert.kind in OF_THE_RESULT else replace(alert, active=False) for alert in found]
     return found
 
@@ -206,10 +211,10 @@ def _no_recent_merge(run: Run) -> Iterator[Alert]:
     ):
         text = f"this site has been out of the run for {duration(age_s)}, and cannot see whether the others merge"
         yield Alert("no_merge", text, active=False)
-    elif set(states.values()).isdisjoint(ACTIVE):
-        yield Alert(
-            "no_merge", f"no merge for {duration(age_s)}: no island is running ({listed}); check the queues"
-        )
+    elif not resumed and not any(report.alive for report in reports):
+        # The sites may be queued or paused. `site_gone` and `failed` report those that are not.
+        text = f"no merge for {duration(age_s)}: no island is running ({listed})"
+        yield Alert("no_merge", text, active=False)
     else:
         yield Alert("no_merge", f"no merge for {duration(age_s)} ({listed}); check the hub and the links")
 
@@ -222,23 +227,18 @@ def _since_resuming(report: IslandReport) -> float:
 
 
 def _unmerged_or_gone(run: Run) -> Iterator[Alert]:
-    if method_traits(run.method).standalone:
-        return
+    is_over = has_ended(run)
     for island, report in run.islands.items():
-        if not report.retired:
-            for kind, text in _judge_island(run, island).items():
-                yield Alert(kind, f"{_name(island, report.summary)} {text}", island)
-
-
-def _judge_island(run: Run, island: int) -> dict[str, str]:
-    """Use the hub's account if there is one, and else the island's own events and the age of its report."""
-    report = run.islands[island]
-    if run.hub_state and (watch := run.watch_of(island)):
-        return judge(watch, run.hub_state.queue_s, run.hub_state.startup_s)
-    found = {}
-    if report.summary.unmerged_s is not None:
-        found["unmerged"] = describe_unmerged(report.summary.unmerged_s)
-    return found
+        found = {} if report.retired else judge_island(run, island)
+        if method_traits(run.method).standalone:
+            found.pop("unmerged", None)
+        if is_over:  # a site that was queued at the end is not worth a remark
+            found.pop("site_gone", None)
+            if has_died(run, island):
+                step = report.summary.totals.step
+                found["site_gone"] = f"died at step {step:,}, and did not return before the run ended"
+        for kind, text in found.items():
+            yield Alert(kind, f"{_name(island, report.summary)} {text}", island)
 
 
 def _name(island: int, summary: Summary) -> str:
@@ -249,7 +249,7 @@ def _failed_islands(run: Run) -> Iterator[Alert]:
     for island, summary in run.summaries().items():
         if summary.state == "failed" and NO_DATA not in summary.alerts:
             text = f"island {island} has failed and will not restart by itself: {summary.reason}"
-            yield Alert("failed", text, island, not _is_abandoned(run, island))
+            yield Alert("failed", text, island, not run.islands[island].retired)
 
 
 # ---- settings, and alerts raised elsewhere ---------------------------------------------------------------------------
@@ -279,8 +279,10 @@ def _raised_by_islands(run: Run) -> Iterator[Alert]:
         for kind, text in summary.alerts.items():
             if kind == MILESTONE_COMMAND and summary.absent_publisher in returned:
                 continue  # the island that runs the command has finished since, and reports for itself
-            # The longer a site cannot join, the more it needs attention.
-            has_expired = kind != NOT_JOINED and _is_abandoned(run, island)
+            # `not_joined` and `no_data` say why the island is away, so they last as long as that.
+            has_expired = _is_abandoned(run, island) and kind != NOT_JOINED
+            if kind == NO_DATA:
+                has_expired = run.islands[island].retired
             yield Alert(kind, f"island {island}: {text}", island, kind not in ONE_OFF and not has_expired)
 
 
@@ -299,6 +301,8 @@ def _raised_by_the_hub(run: Run) -> Iterator[Alert]:
 def _raised_by_the_lighthouse(run: Run) -> Iterator[Alert]:
     if run.lighthouse_alert:
         yield Alert("thread", f"the Lighthouse: {run.lighthouse_alert}; see its log, and restart it")
+    if unseen := run.marked.keys() - run.summaries().keys():
+        yield from (alert for alert in find_alerts(Run(run.name, run.marked)) if alert.island in unseen)
 
 
 def _is_abandoned(run: Run, island: int) -> bool:

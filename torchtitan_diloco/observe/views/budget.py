@@ -1,13 +1,13 @@
 """A run's progress towards its token budget, and a warning for runs that need one."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.shares import RecentMerges
-from torchtitan_diloco.observe.views.states import advancing
+from torchtitan_diloco.observe.views.states import advancing, state_of, tokens_per_s
 from torchtitan_diloco.observe.views.tables import Row
 from torchtitan_diloco.outer.budget import other_budget
 from torchtitan_diloco.units import duration
@@ -16,19 +16,20 @@ FASTER = 0.8
 """An island drives the clock if its step takes less than this share of another's."""
 
 
-def budget_fields(run: Run, islands: Sequence[Row]) -> dict[str, Any]:
-    """Return the budget's fields of `status --json`, given those of the islands. All are None without a budget."""
+def budget_fields(run: Run) -> dict[str, Any]:
+    """Return the budget's fields of `status --json`. All are None without a budget."""
+    states = {i: state_of(report) for i, report in run.islands.items()}
     reports = {i: one.budget for i, one in run.summaries().items() if one.budget}
     hub = run.current_hub_state()
     active = {
-        row["id"]: (row["tokens_per_s"] or 0.0) * _merged_share(run.islands[row["id"]].summary)
-        for row in islands
-        if row["state"] in ("training", "waiting", "healing") and row["id"] in reports
+        i: (tokens_per_s(run.islands[i]) or 0.0) * _merged_share(run.islands[i].summary)
+        for i in reports
+        if states[i] in ("training", "waiting", "healing")
     }
     # An absent island may know an earlier budget, or a history that the run has left.
     # A killed island counts as active for a while, even after the others have finished.
     joined = active.keys() & advancing(run).keys()
-    known = [*joined, *(row["id"] for row in islands if row["state"] == "done" and row["id"] in reports)]
+    known = [*joined, *(i for i in reports if states[i] == "done")]
     # After a rollback, only the islands that had left before its target still have a count.
     is_outdated = not known and any(one.rollbacks and not one.budget for one in run.summaries().values())
     rate = sum(active.values()) / _visible_share(run, active)
@@ -41,7 +42,7 @@ def budget_fields(run: Run, islands: Sequence[Row]) -> dict[str, Any]:
         (budget, merged), rate = reports[last], active.get(last, 0.0)
     else:
         budget, merged = max((reports[i] for i in known or reports), key=lambda report: report[::-1])
-    has_ended = merged >= budget or {row["state"] for row in islands} - {"retired"} == {"done"}
+    has_ended = merged >= budget or set(states.values()) - {"retired"} == {"done"}
     return {
         "budget_tokens": budget,
         "budget_merged": merged,

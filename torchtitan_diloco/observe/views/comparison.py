@@ -7,6 +7,7 @@ from statistics import fmean
 
 from torchtitan_diloco.observe.summary.clocks import hub_zero
 from torchtitan_diloco.observe.summary.model import Fault, Run
+from torchtitan_diloco.observe.views.absence import faults_of
 from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation, source_table
 from torchtitan_diloco.observe.views.node_hours import node_table
@@ -76,7 +77,7 @@ class Comparison:
         return node_table(rows, first=DECISION[:1])
 
     def faults(self) -> Table:
-        caption = "Recovery ends at the island's next logged step, or when the hub is back."
+        caption = "Recovery ends at the island's next logged step, or when the hub is back. A dash means no recovery."
         rows = [row for row in self._interruptions() if not row["is_planned"]]
         return Table("Faults", FAULTS, rows, caption if rows else "None.")
 
@@ -89,8 +90,8 @@ class Comparison:
             {"run": one.run.name, "island": island, "wall_s": one.starts[island] + fault.t}
             | {key: getattr(fault, key) for key in ("step", "kind", "recovery_s", "reason", "is_planned")}
             for one in self._runs
-            for island, summary in one.summaries.items()
-            for fault in summary.faults
+            for island in one.summaries
+            for fault in faults_of(one.run, island)
             if not _is_final_stop(fault)
         ]
         return rows + [row for one in self._runs for row in _hub_crashes(one)]
@@ -167,7 +168,7 @@ class Comparison:
 
     def _row(self, one: Progress) -> Row:
         summaries, target = one.summaries.values(), self._target
-        final = {metric: points[-1].loss if points else None for metric, points in one.curves.items()}
+        held_out = [] if lacks_final_validation(one.run) else one.curves["held-out"]
         reached = (
             p
             for p in one.curves[self._metric]
@@ -179,8 +180,8 @@ class Comparison:
             "run": one.run.name,
             "method": one.run.method,
             "islands": len(one.run.islands),
-            "held_out_loss": None if lacks_final_validation(one.run) else final["held-out"],
-            "training_loss": final["training"],
+            "held_out_loss": held_out[-1].loss if held_out else None,
+            "training_loss": one.latest_training_loss(),
             "tokens": sum(summary.totals.tokens for summary in summaries),
             "wall_s": one.wall_s,
             "target_metric": self._metric,
@@ -189,8 +190,7 @@ class Comparison:
             "bytes_sent": sum(summary.totals.bytes_sent for summary in summaries),
             "bytes_received": sum(summary.totals.bytes_received for summary in summaries),
             "stall_share": _mean([summary.stall_share() for summary in summaries]),
-            "faults": sum(s.fault_count - sum(map(_is_final_stop, s.faults)) for s in summaries)
-            + len(crashes),
+            "faults": sum(_fault_count(one.run, island) for island in one.summaries) + len(crashes),
             "recovery_s": _mean(
                 [fault.recovery_s for summary in summaries for fault in summary.faults] + crashes
             ),
@@ -238,6 +238,12 @@ def _hub_crashes(one: Progress) -> list[Row]:
         row | {"wall_s": max(0.0, crash.at - zero), "recovery_s": crash.seconds}
         for crash in (one.run.hub.crashes if one.run.hub and one.summaries else ())
     ]
+
+
+def _fault_count(run: Run, island: int) -> int:
+    summary = run.islands[island].summary
+    forgotten = summary.fault_count - len(summary.faults)
+    return forgotten + sum(not _is_final_stop(fault) for fault in faults_of(run, island))
 
 
 def _is_final_stop(fault: Fault) -> bool:

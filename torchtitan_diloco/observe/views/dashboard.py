@@ -9,6 +9,7 @@ import numpy as np
 from torchtitan_diloco.observe.summary.clocks import hub_zero, start_times
 from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Summary, Totals
 from torchtitan_diloco.observe.summary.series import Series
+from torchtitan_diloco.observe.views.absence import faults_of
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.node_hours import node_table
 from torchtitan_diloco.observe.views.page import Json, axis, chart, content, label, line, table
@@ -101,8 +102,8 @@ class RunCharts:
         """Mark each crash, since one that ends its job is followed only by queued time."""
         crashes: list[Mark] = [
             (self._x(island, fault.t), row, f"crash at step {fault.step:,}")
-            for row, (island, summary) in enumerate(self._summaries.items())
-            for fault in summary.faults
+            for row, island in enumerate(self._summaries)
+            for fault in faults_of(self._run, island)
             if fault.kind == "crash"
         ]
         marker = {

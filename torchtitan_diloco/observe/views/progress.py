@@ -33,6 +33,23 @@ class Progress:
         self.wall_s = max((self.starts[i] + one.totals.t for i, one in self.summaries.items()), default=0.0)
         self.curves = {"held-out": self._held_out(), "training": self._locate(self._training())}
 
+    def latest_training_loss(self) -> float | None:
+        """Average the last logged losses of the islands that trained last. Return None if any is not finite."""
+        logged_at = {
+            island: self.starts[island] + last.t
+            for island, summary in self.summaries.items()
+            if (last := summary.history.last())
+        }
+        if not logged_at:
+            return None
+        newest = max(logged_at, key=logged_at.__getitem__)
+        summary = self.summaries[newest]
+        since = logged_at[newest] - 2 * max(summary.usual_interval_s(), summary.interval_s)
+        is_standalone = method_traits(self.run.method).standalone
+        losses = [self.summaries[i].loss for i, t in logged_at.items() if t >= since or is_standalone]
+        finite = [loss for loss in losses if loss is not None]
+        return fmean(finite) if finite == losses else None
+
     def _training(self) -> list[tuple[float, float | None]]:
         """Average the losses of all islands over consecutive intervals."""
         pieces = sorted(

@@ -11,6 +11,7 @@ from torchtitan_diloco.observe.summary.model import ACTIVE, STATES, Run
 from torchtitan_diloco.observe.tokens import CAUSES
 from torchtitan_diloco.observe.views.alerts import KINDS
 from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.observe.views.verdict import VERDICTS
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PREFIX = "diloco_island_"
@@ -63,6 +64,10 @@ class RunCollector(Collector):
                 gauge = GaugeMetricFamily(f"diloco_run_{name}", text, labels=["run"])
                 gauge.add_metric([self._run.name], status[key])
                 yield gauge
+        verdict = GaugeMetricFamily("diloco_run_state", "1 for the current verdict", labels=["run", "state"])
+        for state in VERDICTS:
+            verdict.add_metric([self._run.name, state], state == status["verdict"]["state"])
+        yield verdict
         islands = [
             ([self._run.name, str(row["id"]), row["site"] or ""], row | {"up": row["state"] in ACTIVE})
             for row in status["islands"]

@@ -1,6 +1,8 @@
 """The present state of an island and of a run, from how long ago they were last heard of."""
 
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.durations import usual_s
+from torchtitan_diloco.observe.events import NO_DATA
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
 
 SILENT_S = 60.0
@@ -15,6 +17,8 @@ def state_of(report: IslandReport) -> str:
     summary = report.summary
     if report.retired and summary.state != "done":
         return "retired"
+    if NO_DATA in summary.alerts and summary.state in ("stopped", "failed"):
+        return "out of data"
     if summary.state not in ACTIVE:
         return summary.state
     if report.alive is False:
@@ -28,6 +32,17 @@ def state_of(report: IslandReport) -> str:
 def unmerged_s(report: IslandReport) -> float | None:
     """Return the island's training time without a merge, or None if neither it nor its hub has found a fault."""
     return report.unmerged_s if report.summary.unmerged_s is None else report.summary.unmerged_s
+
+
+def has_speed(report: IslandReport) -> bool:
+    """Whether the island's latest logged step describes its present speed."""
+    return state_of(report) in ACTIVE and report.summary.state != "starting"
+
+
+def tokens_per_s(report: IslandReport) -> float | None:
+    summary = report.summary
+    step_s = usual_s(summary.latest_step_s or [summary.step_s])
+    return summary.step_tokens / step_s if step_s > 1e-9 and has_speed(report) else None
 
 
 def running(run: Run) -> dict[int, Summary]:

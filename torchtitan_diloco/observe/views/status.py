@@ -3,7 +3,6 @@
 from copy import deepcopy
 from typing import Any
 
-from torchtitan_diloco.durations import usual_s
 from torchtitan_diloco.observe.summary.builder import outage_cause
 from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, IslandReport, Run
 from torchtitan_diloco.observe.summary.series import Timeline
@@ -11,9 +10,16 @@ from torchtitan_diloco.observe.views import budget, held_out, tokens
 from torchtitan_diloco.observe.views.alerts import alerts_of, find_alerts
 from torchtitan_diloco.observe.views.node_hours import node_fields
 from torchtitan_diloco.observe.views.shares import RecentMerges
-from torchtitan_diloco.observe.views.states import is_finished, job_ended_at, state_of, unmerged_s
+from torchtitan_diloco.observe.views.states import (
+    has_speed,
+    is_finished,
+    job_ended_at,
+    state_of,
+    tokens_per_s,
+    unmerged_s,
+)
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, filled, loss, percent
-from torchtitan_diloco.observe.views.verdict import unseen_islands, verdict_of
+from torchtitan_diloco.observe.views.verdict import verdict_of
 from torchtitan_diloco.units import duration
 
 COLUMNS = (
@@ -78,12 +84,12 @@ def run_status(run: Run) -> dict[str, Any]:
         "last_slot": hub.last_slot if (hub := run.current_hub_state()) else recent.last_slot,
         "tokens": sum(row["tokens"] or 0 for row in islands),
         **tokens.token_fields(tokens.run_account(run, accounts)),
-        **budget.budget_fields(run, islands),
+        **budget.budget_fields(run),
         "islands": islands,
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],
         "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
     }
-    verdict = verdict_of(run, status)
+    verdict = verdict_of(run, alerts)
     status["islands"] = [
         {**row, **node_fields(run.islands[row["id"]].summary, row["state"], verdict["time_left_s"])}
         for row in islands
@@ -94,7 +100,6 @@ def run_status(run: Run) -> dict[str, Any]:
 def _figures(report: IslandReport) -> dict[str, Any]:
     summary, totals, state = report.summary, report.summary.totals, state_of(report)
     now, validated = totals.t + report.quiet_s, summary.held_out.last()
-    step_s = usual_s(summary.latest_step_s or [summary.step_s])
     measured = {
         "loss": summary.loss,
         "held_out_loss": validated.value if validated else None,
@@ -102,8 +107,8 @@ def _figures(report: IslandReport) -> dict[str, Any]:
         "held_out_sources": summary.held_out_sources,
         "delta_norm": norm.value if (norm := summary.delta_norms.last()) else None,
         "tokens": totals.tokens,
-        "tokens_per_s": summary.step_tokens / step_s if step_s > 1e-9 else None,
-        "mfu": summary.mfu,
+        "tokens_per_s": tokens_per_s(report),
+        "mfu": summary.mfu if has_speed(report) else None,
         "delay_s": summary.sync_delay_s,
         "delay_share": summary.delay_share(),
         "stall_share": summary.stall_share(),
@@ -118,7 +123,8 @@ def _figures(report: IslandReport) -> dict[str, Any]:
         "restarts": max(0, totals.starts - 1),
         "quiet_s": report.quiet_s,
         "unmerged_s": unmerged_s(report),
-        "jobs_left": summary.jobs_left,
+        "jobs_left": _jobs_left(report),
+        "is_paused": summary.is_chain_stopped and state in ("stopped", "down", "silent"),
         "job_ended": job_ended_at(report) is not None,
         "lost_s": summary.timeline.totals() | {"repeated": summary.repeated_s},
     }
@@ -130,6 +136,12 @@ def _figures(report: IslandReport) -> dict[str, Any]:
         "waiting_for": summary.waiting_for if summary.waiting_for and state in ACTIVE else None,
         "reason": summary.reason or None,
     } | (dict.fromkeys(measured) if summary.origin is None else measured)
+
+
+def _jobs_left(report: IslandReport) -> int | None:
+    """A job cancels its chain after most fatal errors, which its last report to a hub precedes."""
+    summary = report.summary
+    return None if summary.state == "failed" and summary.jobs_left else summary.jobs_left
 
 
 def warnings_of(run: Run) -> list[str]:
@@ -165,7 +177,8 @@ def headline(status: Row, *, with_progress: bool = True) -> str:
     running = sum(row["state"] in ACTIVE for row in status["islands"])
     retired = sum(row["state"] == "retired" for row in status["islands"])
     skipped = sum(row.get("skipped_steps") or 0 for row in status["islands"])
-    unseen = len(unseen_islands(status))
+    # Only a hub hears from all sites.
+    unseen = 0 if status.get("hub_version") else sum(row["state"] == "unknown" for row in status["islands"])
     islands = f"{len(status['islands']) - retired - unseen} {'visible ' if unseen else ''}islands"
     ending = "finished" if with_progress else ""
     useful = status.get("tokens_useful")
@@ -198,11 +211,17 @@ def detail(row: Row) -> str:
         return f"waiting for {row['waiting_for']}"
     if row["state"] == "training" and (row.get("staleness") or 0) >= RECENT and not row["reason"]:
         return f"none of the last {row['staleness']:,} slots has merged its work"
-    if row.get("job_ended"):
-        reason = row["reason"] or ("" if row["state"] == "stopped" else "its job ended without a clean stop")
-        return f"stopped {duration(row['quiet_s'])} ago" + (f": {reason}" if reason else "")
-    overdue = row["state"] in ("silent", "down") and row["quiet_s"]
-    return row["reason"] or (f"no event for {duration(row['quiet_s'])}" if overdue else "")
+    if row["state"] in (*ACTIVE, "done") or not row["quiet_s"]:
+        return row["reason"] or ""
+    absence = duration(row["quiet_s"])
+    reason = row["reason"]
+    if row.get("is_paused"):
+        return f"stopped {absence} ago, and paused until the next `slurm submit`"
+    if row.get("job_ended") and row["state"] != "stopped":
+        reason = reason or "its job ended without a clean stop"
+    has_stopped = row.get("job_ended") or row["state"] not in ("silent", "down")
+    since = f"stopped {absence} ago" if has_stopped else f"no event for {absence}"
+    return f"{since}: {reason}" if reason else since
 
 
 def token_table(status: Row) -> Table:
@@ -224,18 +243,19 @@ def island_notes(status: Row) -> list[str]:
     return [f"island {row['id']}: {text}" for row in status["islands"] if (text := detail(row))]
 
 
-def _as_shown(row: Row) -> Row:
+def _as_shown(row: Row, is_gone: bool) -> Row:
     return {
         **row,
         "detail": detail(row),
-        # An island that waits for its next job is not down, even if the last one has crashed.
-        "state": "stopped" if row.get("job_ended") else row["state"],
+        # An island that waits for its next job is not down, even if the last one was killed at its walltime.
+        "state": "stopped" if row.get("job_ended") and not is_gone else row["state"],
         # An island that is done has cancelled the rest of its chain.
         "jobs_left": None if row["state"] == "done" else row.get("jobs_left"),
     }
 
 
 def status_table(status: Row) -> Table:
-    rows = [_as_shown(row) for row in status["islands"]]
+    gone = {alert["island"] for alert in status["alerts"] if alert["kind"] == "site_gone"}
+    rows = [_as_shown(row, row["id"] in gone) for row in status["islands"]]
     caption = f"Merges, weight and token share cover at most the last {RECENT} merges."
     return Table("Islands", [*COLUMNS, *filled([JOBS_LEFT], rows)], rows, caption)

@@ -24,6 +24,7 @@ STYLES = {
     "silent": "red",
     "down": "red",
     "failed": "red",
+    "out of data": "yellow",
     FINISHED: "green",
     NEEDS_ATTENTION: "red",
 }
@@ -58,10 +59,7 @@ def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
         "",
         *(Text(printable(note)) for note in notes),
         *warning_lines(remarks(status)),
-        *(
-            Text(printable(alert), "bold red" if verdict["state"] == NEEDS_ATTENTION else "yellow")
-            for alert in alerts
-        ),
+        *(Text(printable(alert), "bold red") for alert in alerts),
     )
 
 

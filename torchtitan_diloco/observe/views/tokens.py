@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.observe.events import NO_DATA
 from torchtitan_diloco.observe.summary.model import LOSS_WINDOW, Run, Summary
 from torchtitan_diloco.observe.tokens import CAUSES, TokenCounts, total
 from torchtitan_diloco.observe.views.tables import Column, count
@@ -40,7 +41,8 @@ def accounts_of(run: Run) -> dict[int, TokenCounts]:
             merged = round(sum(_merged_since(island, counts, summaries)))
             counts = replace(counts, merged=counts.merged + min(merged, counts.pending), sent=[])
             if ended and counts.pending:
-                counts.lost = dict(Counter(counts.lost) + Counter(run_ended=counts.pending))
+                cause = "no_data" if NO_DATA in summary.alerts else "run_ended"
+                counts.lost = dict(Counter(counts.lost) + Counter({cause: counts.pending}))
             found[island] = counts
     return found
 
@@ -60,9 +62,11 @@ def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | 
     unconfirmed = sum(summary.unconfirmed_tokens for summary in run.summaries().values())
     # The end of the run turns pending tokens into lost ones, before the reports show which of them were merged.
     doubtful = {
-        "crash": min(lost["crash"], unconfirmed),
+        "purge": lost["purge"],
+        "crash": min(lost["crash"], max(0, unconfirmed - lost["purge"])),  # a purge, as 0.9.0 has stored it
         "rollback": lost["rollback"],
         "run_ended": lost["run_ended"],
+        "no_data": lost["no_data"],
     }
     unmerged = whole.pending + sum(doubtful.values())
     is_rounding = abs(more) <= len(accounts)

@@ -44,7 +44,7 @@ def test_an_island_that_beats_but_does_not_train_is_given_up(membership: Members
     membership.take(OLD)
     membership.heartbeat(OLD, 601.0)
     (lost,) = membership.expired()
-    assert "its training loop has not moved for 601 s (hub.hang_timeout_s)" in lost.why
+    assert "its training loop stopped moving (hub.hang_timeout_s = 600)" in lost.why
 
 
 def test_a_second_live_copy_is_refused(membership: Membership, clock: Clock) -> None:

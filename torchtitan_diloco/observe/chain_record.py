@@ -1,0 +1,71 @@
+"""What the operator has done to an island's Slurm chain since its latest job started. `status` does not ask Slurm."""
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S, AlertsConfig
+from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.observe.reading import latest_event
+
+FILE = "chain.json"
+
+
+class ChainRecord(msgspec.Struct, frozen=True):
+    """An island's jobs after the latest `slurm submit` or `slurm cancel`.
+
+    Attributes:
+        at: The time of that command, in epoch seconds.
+        incarnation: That of the island's latest start. A later start counts the jobs itself.
+        log_bytes: The length of the island's event log.
+        queue_s, startup_s: The limits in the [alerts] of the submitted file.
+    """
+
+    at: float = 0.0
+    incarnation: str | None = None
+    log_bytes: int = -1
+    pending: int = 0
+    running: int = 0
+    queue_s: float = QUEUE_S
+    startup_s: float = STARTUP_S
+
+
+def record_chain(folder: Path, *, pending: int, running: int, limits: AlertsConfig | None = None) -> None:
+    """Store the numbers of an island's jobs in its ``folder``. Without any, the operator has cancelled them."""
+    log = folder / "events.jsonl"
+    limits = limits or AlertsConfig()
+    with suppress(OSError):  # the record only informs `status`
+        log_bytes = log.stat().st_size if log.exists() else 0
+        record = ChainRecord(
+            time.time(), _incarnation(folder), log_bytes, pending, running, limits.queue_s, limits.startup_s
+        )
+        write_whole(folder / FILE, [msgspec.json.encode(record)])
+
+
+def read_chain(folder: Path) -> ChainRecord:
+    """Return the island's record, or one that applies to no incarnation."""
+    try:
+        return msgspec.json.decode((folder / FILE).read_bytes(), type=ChainRecord)
+    except (OSError, ValueError):
+        return ChainRecord()
+
+
+def is_chain_stopped(folder: Path, incarnation: str | None = None) -> bool:
+    """Return whether the island has a stop file, or its jobs were cancelled after the start of ``incarnation``.
+
+    The default is the latest incarnation.
+    """
+    with suppress(OSError):
+        record = read_chain(folder)
+        if (folder / "stop").exists():
+            return True
+        if record.incarnation is not None and not (record.pending or record.running):
+            return record.incarnation == (_incarnation(folder) if incarnation is None else incarnation)
+    return False
+
+
+def _incarnation(folder: Path) -> str:
+    start = latest_event(folder / "events.jsonl", lambda event: event["event"] == "start")
+    return str(start.get("incarnation", "")) if start else ""
