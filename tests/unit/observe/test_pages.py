@@ -45,7 +45,7 @@ def test_the_report_is_self_contained_and_shows_html_as_text(browser, tmp_path):
     ]
     assert browser.texts(DRAWN) == [*charts, f"Timeline: {NAME}", "Timeline: other"]
     assert {NAME, ERROR, "3.0000"} <= set(browser.texts("td"))
-    assert browser.texts(".legendtext")[:2] == [NAME, "other"]
+    assert browser.texts(".legend button")[:2] == [NAME, "other"]
     assert browser.texts("img, b") == browser.errors() == []
     assert browser.value("performance.getEntriesByType('resource')") == []
 
@@ -69,17 +69,17 @@ def test_the_dashboard_needs_the_token_updates_and_shows_an_outage(browser, tmp_
             assert browser.texts(DRAWN) == [
                 "Timeline", "Training loss", "Held-out loss", "Participation", "Bandwidth", "Consensus", "Lost time by cause",
             ]  # fmt: skip
-            assert browser.texts(".legendtext")[:6] == [
+            assert browser.texts(".legend button")[:6] == [
                 "training",
                 "waiting",
                 "healing",
                 "down",
                 "crash",
-                f"0 {NAME}",
+                f"island 0 ({NAME})",
             ]
             assert browser.title == NAME and NAME in browser.texts("td")
-            assert f"island 1: {ERROR}" in browser.texts("section li")
-            assert browser.texts("#verdict") == ["training, step 30"]
+            assert any(note.endswith(f"ago: {ERROR}") for note in browser.texts("section li"))
+            assert browser.texts("#verdict") == ["needs attention (failed), step 30"]
             log.event("account", counts={"steps": 30, "trained": 3000}).train(7).write(run)
             browser.until("document.querySelectorAll('td')[3].textContent === '37'")
             browser.until("document.querySelectorAll('table').length === 2")
@@ -89,6 +89,6 @@ def test_the_dashboard_needs_the_token_updates_and_shows_an_outage(browser, tmp_
             assert set(requests) == {f"{url}/dashboard.json"}
             server.send_signal(signal.SIGINT)
             assert (server.communicate()[0], server.returncode) == ("", 0)
-            browser.until("document.querySelector('#connection').textContent.startsWith('No update since')")
+            browser.until("document.querySelector('#connection').textContent.startsWith('No update for')")
         finally:
             server.kill()

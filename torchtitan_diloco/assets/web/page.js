@@ -2,12 +2,26 @@
 "use strict";
 
 const TIMEOUT_MS = 30000;
+const TOUCH = matchMedia("(pointer: coarse)");
+const DARK = matchMedia("(prefers-color-scheme: dark)");
+const AGE_UNITS = [["days", 86400], ["h", 3600], ["min", 60], ["s", 1]];
+const select = (selector) => document.querySelector(selector);
+const button = (name, icon, click) => ({ name, icon: Plotly.Icons[icon], click });
 const PLOT_CONFIG = {
   responsive: true,
   displaylogo: false,
-  modeBarButtons: [["zoom2d", "pan2d", "autoScale2d", "toImage"]],
+  displayModeBar: TOUCH.matches || "hover",
+  doubleClick: "autosize",
+  showTips: false,
+  modeBarButtons: [[
+    "zoom2d",
+    "pan2d",
+    button("Zoom out", "autoscale", zoomOut),
+    button("Download as PNG", "camera", download),
+  ]],
 };
-const select = (selector) => document.querySelector(selector);
+let shown; // the content on the page
+let updatedAt;
 
 function element(tag, textContent = "", className = "") {
   return Object.assign(document.createElement(tag), { textContent, className });
@@ -21,20 +35,36 @@ function theme() {
     font: { family: style.fontFamily, size: 11, color: color("--muted") },
     paper_bgcolor: color("--panel"),
     plot_bgcolor: color("--panel"),
-    margin: { l: 45, r: 10, t: 28, b: 38 },
-    showlegend: true,
-    legend: { orientation: "h", x: 0, y: 1.02, yanchor: "bottom", traceorder: "normal", maxheight: 66 },
-    hoverlabel: { namelength: -1 },
+    margin: { l: 45, r: 10, t: 6, b: 38 },
+    showlegend: false,
+    dragmode: TOUCH.matches ? false : "zoom", // a swipe must scroll the page
+    modebar: { bgcolor: color("--panel"), color: color("--muted"), activecolor: color("--text") },
+    hoverlabel: { align: "left", bgcolor: color("--panel"), font: { color: color("--text") } },
     xaxis: axis,
     yaxis: axis,
   };
+}
+
+function stateLabel(state) {
+  const label = element("span", state);
+  label.dataset.state = state;
+  return label;
+}
+
+// A table that is too wide for its panel shows each row as a card.
+function fitTable(target) {
+  target.classList.remove("cards");
+  target.classList.toggle("cards", target.scrollWidth > target.clientWidth);
 }
 
 function drawTable(target, { columns, rows }) {
   const table = element("table");
   const cell = (tag, text, column) => {
     const node = element(tag, text, column.numeric ? "numeric" : "");
-    if (tag === "td" && column.key === "state") node.dataset.state = text;
+    if (tag === "th") return node;
+    node.dataset.title = column.title;
+    node.classList.toggle("unknown", text === "-");
+    if (column.key === "state") node.replaceChildren(stateLabel(text));
     return node;
   };
   table.createTHead().insertRow().append(...columns.map((column) => cell("th", column.title, column)));
@@ -43,16 +73,79 @@ function drawTable(target, { columns, rows }) {
   target.className = "table";
   target.hidden = !rows.length;
   target.replaceChildren(table);
+  fitTable(target);
 }
 
-async function drawChart(target, { data, layout: { height = 260, ...layout } }) {
-  target.hidden = !data.length;
-  if (target.hidden) return;
-  const style = `${height}px`;
-  if (target.style.height !== style) Plotly.purge(target);
-  target.style.height = style;
-  // A constant uirevision keeps the zoom and the hidden curves across updates.
-  await Plotly.react(target, data, { ...layout, template: { layout: theme() }, uirevision: 1 }, PLOT_CONFIG);
+function zoomOut(chart) {
+  const { autorange = true } = chart.source.layout.yaxis;
+  const dragmode = theme().dragmode;
+  return Plotly.relayout(chart, { "xaxis.autorange": true, "yaxis.autorange": autorange, dragmode });
+}
+
+function download(chart) {
+  const layout = { ...chart.layout, showlegend: true };
+  return Plotly.downloadImage({ data: chart.data, layout }, { width: 1200, height: 500, filename: chart.source.title });
+}
+
+// Returns the zoomed axes for the next layout, whose time axis may have another unit.
+function keptZoom(chart, layout) {
+  const kept = { dragmode: chart.layout?.dragmode };
+  const factors = { xaxis: (chart.layout?.meta?.unit ?? 1) / (layout.meta?.unit ?? 1), yaxis: 1 };
+  for (const [name, factor] of Object.entries(factors)) {
+    const axis = chart.layout?.[name];
+    if (axis?.autorange !== false) continue;
+    kept[name] = { ...layout[name], autorange: false, range: axis.range.map((value) => value * factor) };
+  }
+  return kept;
+}
+
+// Plotly's own legend neither wraps a long name nor grows with the number of islands.
+function drawLegend(chart) {
+  const { data } = chart.source;
+  const entries = data.filter((trace) => trace.showlegend !== false).map((trace) => {
+    const name = trace.name.replaceAll("&lt;", "<").replaceAll("&gt;", ">").replaceAll("&amp;", "&");
+    const entry = element("button", name, trace.type === "bar" ? "bar" : trace.fill ? "frame" : trace.mode);
+    entry.style.setProperty("--dot", trace.line?.color ?? trace.marker.color);
+    entry.setAttribute("aria-pressed", !chart.hiddenNames.has(trace.name));
+    entry.onclick = () => {
+      if (!chart.hiddenNames.delete(trace.name)) chart.hiddenNames.add(trace.name);
+      drawChart(chart, chart.source);
+    };
+    return entry;
+  });
+  chart.nextElementSibling.replaceChildren(...entries);
+}
+
+async function drawChart(chart, source) {
+  const { height = 240, ...layout } = structuredClone(source.layout);
+  chart.source = source;
+  chart.hiddenNames ??= new Set();
+  chart.hidden = !source.data.length;
+  drawLegend(chart);
+  if (chart.hidden) return;
+  Object.assign(layout, keptZoom(chart, layout), { template: { layout: theme() } });
+  if (chart.style.height !== `${height}px`) Plotly.purge(chart);
+  chart.style.height = `${height}px`;
+  const data = source.data.map((trace) => ({ ...trace, visible: !chart.hiddenNames.has(trace.name) }));
+  await Plotly.react(chart, data, layout, PLOT_CONFIG);
+}
+
+// Panels appear during a run, such as the table of tokens. The others keep their sections, and so their zoom.
+function placeSections(panels) {
+  const main = select("main");
+  for (const [i, { title, wide }] of panels.entries()) {
+    let section = [...main.children].slice(i).find((each) => each.firstChild.textContent === title);
+    if (!section) {
+      section = element("section", "", wide ? "wide" : "");
+      section.append(element("h2", title), element("div"), element("div", "", "legend"), element("p"), element("ul"));
+    }
+    if (section !== main.children[i]) main.insertBefore(section, main.children[i] ?? null);
+  }
+  for (const section of [...main.children].slice(panels.length)) {
+    Plotly.purge(section.children[1]);
+    section.remove();
+  }
+  return main.children;
 }
 
 function drawVerdict({ state, text, progress }) {
@@ -67,25 +160,16 @@ async function draw(content) {
   // The first `content.alerts` warnings are active alerts. The others go below the first table.
   const alerts = content.warnings.slice(0, content.alerts ?? 0);
   const remarks = content.warnings.slice(alerts.length).map((text) => element("li", text, "warning"));
-  const severity = content.verdict?.state === "needs attention" ? "alert" : "warning";
-  select("#warnings").replaceChildren(...alerts.map((text) => element("li", text, severity)));
-  const main = select("main");
-  // The table of tokens appears only once an island has joined, and moves the panels after it.
-  if (main.children.length !== content.panels.length) {
-    for (const chart of main.querySelectorAll(".js-plotly-plot")) Plotly.purge(chart);
-    main.replaceChildren();
-  }
+  select("#warnings").replaceChildren(...alerts.map((text) => element("li", text, "alert")));
+  const sections = placeSections(content.panels);
   for (const [i, panel] of content.panels.entries()) {
-    if (!main.children[i]) {
-      main.appendChild(element("section", "", panel.wide ? "wide" : ""));
-      main.lastChild.append(element("h2", panel.title), element("div"), element("p"), element("ul"));
-    }
-    const [, target, caption, notes] = main.children[i].children;
+    const [, target, , caption, notes] = sections[i].children;
     caption.textContent = panel.caption;
     notes.replaceChildren(...(panel.notes ?? []).map((text) => element("li", text)), ...(i ? [] : remarks));
     await (panel.rows ? drawTable : drawChart)(target, panel);
   }
-  document.body.dataset.drawn = new Date().toLocaleTimeString();
+  shown = content;
+  document.body.dataset.drawn = Date.now();
 }
 
 async function refresh() {
@@ -94,15 +178,24 @@ async function refresh() {
   await draw(await response.json());
 }
 
+function duration(seconds) {
+  const [symbol, length] = AGE_UNITS.find(([, length]) => seconds >= 2 * length) ?? AGE_UNITS.at(-1);
+  return `${Math.round(seconds / length)} ${symbol}`;
+}
+
 function showConnection(error) {
-  const time = document.body.dataset.drawn;
-  select("#connection").textContent = error ? `No update since ${time}: ${error.message}` : `Updated ${time}`;
+  if (!error) updatedAt = Date.now();
+  const time = new Date(updatedAt).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
+  const age = duration((Date.now() - updatedAt) / 1000);
+  select("#connection").textContent = error ? `No update for ${age}, since ${time}: ${error.message}` : `Updated ${time}`;
   document.body.classList.toggle("offline", Boolean(error));
 }
 
 async function start() {
   const content = JSON.parse(select("#content").textContent);
   await draw(content);
+  addEventListener("resize", () => document.querySelectorAll(".table").forEach(fitTable));
+  DARK.addEventListener("change", () => draw(shown));
   if (!content.refresh_s) return;
   showConnection();
   for (;;) {

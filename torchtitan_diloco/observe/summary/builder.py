@@ -25,6 +25,7 @@ from torchtitan_diloco.observe.summary.model import (
     Sample,
     Summary,
     Totals,
+    with_higher_peak,
 )
 from torchtitan_diloco.observe.summary.node_time import NodeMeter
 from torchtitan_diloco.observe.summary.series import Series
@@ -181,11 +182,14 @@ class SummaryBuilder(Struct):
         summary.deadline = last.deadline - self.zero if last.deadline else summary.deadline
         step, steps, loss_sum, losses = totals.step, 0, totals.loss_sum, len(batch)
         counted = step
+        highest, highest_step = -math.inf, 0
         for event in batch:
             if event.loss is None:
                 losses -= 1
             else:
                 loss_sum += event.loss
+                if event.loss >= highest:
+                    highest, highest_step = event.loss, event.step
             if event.steps:  # the step number jumped, so the event says how many steps were trained
                 steps += step - counted + event.steps
                 counted = step = event.step
@@ -194,7 +198,8 @@ class SummaryBuilder(Struct):
         totals.step, totals.loss_sum = step, loss_sum
         totals.losses += losses
         totals.tokens += last.tokens * (steps + step - counted)
-        summary.history.add(replace(totals), self.points, len(batch))
+        peak = (highest, highest_step) if losses else None
+        summary.history.add(replace(totals, peak=peak), self.points, len(batch), with_higher_peak)
 
     def _unlogged_tokens(self, step: int) -> int:
         """Return the tokens from the latest `inner` event to ``step``. For an island that skips steps, it is an estimate."""

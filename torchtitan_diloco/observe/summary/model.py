@@ -6,6 +6,7 @@ Times are seconds since the island's first event unless stated otherwise, so the
 from typing import Annotated
 
 from msgspec import Meta, Struct, field
+from msgspec.structs import replace
 
 from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S, AlertsConfig
 from torchtitan_diloco.durations import usual_s
@@ -44,7 +45,11 @@ CAUSES = {
 
 
 class Totals(Struct, array_like=True, gc=False):
-    """Cumulative counters. The difference between two samples gives exact means, however many were dropped."""
+    """Cumulative counters. The difference between two samples gives exact means, however many were dropped.
+
+    Attributes:
+        peak: In a curve, the highest finite loss since the previous sample, and its step.
+    """
 
     t: float = 0.0
     step: int = 0
@@ -57,6 +62,13 @@ class Totals(Struct, array_like=True, gc=False):
     bytes_received: int = 0
     stall_s: float = 0.0
     starts: int = 0
+    peak: tuple[float, int] | None = None
+
+
+def with_higher_peak(dropped: Totals, kept: Totals) -> Totals:
+    if dropped.peak and not (kept.peak and kept.peak >= dropped.peak):
+        return replace(kept, peak=dropped.peak)
+    return kept
 
 
 class Sample(Struct, array_like=True, omit_defaults=True, gc=False):

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import groupby
-from operator import attrgetter
 from statistics import fmean
 
 from torchtitan_diloco.observe.summary.clocks import hub_zero
@@ -10,8 +9,19 @@ from torchtitan_diloco.observe.summary.model import Fault, Run
 from torchtitan_diloco.observe.views.absence import faults_of
 from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation, source_table
+from torchtitan_diloco.observe.views.loss_spans import spikes
 from torchtitan_diloco.observe.views.node_hours import node_table
-from torchtitan_diloco.observe.views.page import Json, axis, chart, content, line, table
+from torchtitan_diloco.observe.views.page import (
+    Json,
+    Mark,
+    axis,
+    chart,
+    content,
+    line,
+    stems,
+    table,
+    time_axis,
+)
 from torchtitan_diloco.observe.views.progress import Point, Progress
 from torchtitan_diloco.observe.views.states import state_of
 from torchtitan_diloco.observe.views.status import run_status, warnings_of
@@ -25,7 +35,7 @@ from torchtitan_diloco.observe.views.tables import (
     to_csv,
 )
 from torchtitan_diloco.observe.views.tokens import accounts_of, run_account, token_fields
-from torchtitan_diloco.units import duration, size, time_unit
+from torchtitan_diloco.units import duration, size
 
 DECISION = (
     Column("run", "run"),
@@ -200,27 +210,39 @@ class Comparison:
     def _charts(self, metric: str) -> Iterator[Json]:
         if not any(one.curves[metric] for one in self._runs):
             return
-        unit, symbol = time_unit(max(one.wall_s for one in self._runs))
+        unit, by_time = time_axis("time since start", max(one.wall_s for one in self._runs))
         sent = [points[-1].bytes_sent for one in self._runs if (points := one.curves[metric])]
         scale = {"type": "log", "dtick": 1} if 0 < 20 * min(sent) < max(sent) else {}
         for name, key, divisor, x in (
             ("tokens", "tokens", 1, axis("tokens of all islands")),
-            ("wall time", "wall_s", unit, axis(f"time since start ({symbol})")),
+            ("wall time", "wall_s", unit, by_time["xaxis"]),
             ("bytes", "bytes_sent", 1, axis("sent by all islands", tickformat="~s", ticksuffix="B", **scale)),
         ):
-            lines = [
-                line(one.run.name, i, _loss_by(key, divisor, one.curves[metric]))
-                for i, one in enumerate(self._runs)
-            ]
+            lines = []
+            for index, one in enumerate(self._runs):
+                xs = [getattr(point, key) / divisor for point in one.curves[metric]]
+                lines.append(line(one.run.name, index, _loss_by(xs, one.curves[metric], one.texts[metric])))
+                if metric == "training":
+                    lines.append(_spikes(one, index, xs))
             yield chart(
                 f"{metric.capitalize()} loss by {name}", lines, xaxis=x, yaxis=axis("loss"), height=300
             )
 
 
-def _loss_by(key: str, divisor: float, points: Sequence[Point]) -> Iterator[tuple[float, float | None]]:
+def _loss_by(xs: Sequence[float], points: Sequence[Point], texts: Sequence[str]) -> Iterator[Mark]:
     """Average the losses with the same x, such as all those between two exchanges."""
-    for x, group in groupby(points, attrgetter(key)):
-        yield x / divisor, _mean([point.loss for point in group])
+    for x, group in groupby(range(len(xs)), xs.__getitem__):
+        first, *others = group
+        mean = _mean([points[index].loss for index in (first, *others)])
+        is_averaged = others and mean is not None
+        yield x, mean, f"mean loss {loss(mean)} of {1 + len(others)} points" if is_averaged else texts[first]
+
+
+def _spikes(one: Progress, index: int, xs: Sequence[float]) -> Json:
+    first_loss = max((summary.first_loss or 0.0 for summary in one.summaries.values()), default=0.0)
+    high = spikes(one.spans, first_loss)
+    tops: list[Mark] = [(xs[i], one.spans[i].peak.loss, one.texts["training"][i]) for i in high]
+    return stems(one.run.name, index, tops, [one.spans[i].mean for i in high])
 
 
 def _hub_crashes(one: Progress) -> list[Row]:

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import pairwise
+from textwrap import wrap
 
 import numpy as np
 
@@ -11,8 +12,22 @@ from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample,
 from torchtitan_diloco.observe.summary.series import Series
 from torchtitan_diloco.observe.views.absence import faults_of
 from torchtitan_diloco.observe.views.alerts import alert_line
+from torchtitan_diloco.observe.views.loss_spans import describe_held_out, spans_of, spikes
 from torchtitan_diloco.observe.views.node_hours import node_table
-from torchtitan_diloco.observe.views.page import Json, axis, chart, content, label, line, table
+from torchtitan_diloco.observe.views.page import (
+    BREAK,
+    Json,
+    Mark,
+    axis,
+    chart,
+    columns,
+    content,
+    label,
+    line,
+    stems,
+    table,
+    time_axis,
+)
 from torchtitan_diloco.observe.views.states import state_of
 from torchtitan_diloco.observe.views.status import (
     headline,
@@ -23,7 +38,7 @@ from torchtitan_diloco.observe.views.status import (
     timeline_of,
     token_table,
 )
-from torchtitan_diloco.units import duration, time_unit
+from torchtitan_diloco.units import duration
 
 STATE_COLORS = {
     "training": "#4cb389", "waiting": "#f2b134", "healing": "#2f6fde", "down": "#d95454", "unmerged": "#8e2bb5",
@@ -38,10 +53,11 @@ CONSENSUS = {"js": "JS distance", "cosine": "cosine of the deltas", "l2": "L2 di
 LEGEND = {"stopped": "queued or stopped"}
 ROW_HEIGHT = 0.76
 
-Points = Iterator[tuple[float, float | None]]
-Mark = tuple[float | None, float | None, str]
-"""A point on the timeline, and the text that the pointer shows there."""
-BREAK: Mark = (None, None, "")
+NAME_WIDTH = 18
+"""Characters on each of the two lines of an island's name beside a chart."""
+
+Points = Iterator[tuple[float, float | None, int]]
+"""The time, value and step of each point."""
 
 
 def dashboard(run: Run) -> Json:
@@ -71,11 +87,14 @@ class RunCharts:
         }
         self._timelines = {i: timeline_of(report, self._lengths[i]) for i, report in reports.items()}
         self._names = {
-            i: f"{i} {one.site}" if one.site else f"island {i}" for i, one in self._summaries.items()
+            i: f"island {i} ({one.site})" if one.site else f"island {i}" for i, one in self._summaries.items()
         }
         self._end = end
-        self._unit, symbol = time_unit(end)
-        self._time_axis = axis(f"time since start ({symbol})", rangemode="tozero")
+        self._unit, self._time_axis = time_axis("time since start", end, rangemode="tozero")
+        self._counts = [
+            np.array([(self._starts[i] + totals.t, totals.tokens) for totals in summary.curve()]).T
+            for i, summary in self._summaries.items()
+        ]
 
     def timeline(self, title: str = "Timeline") -> Json:
         """One row per island, divided vertically by the share of each state in each interval."""
@@ -91,12 +110,12 @@ class RunCharts:
                     bar["width"].append(seconds / self._unit)
                     bar["base"].append(base)
                     bar["y"].append(share * ROW_HEIGHT)
-                    bar["hovertext"].append(f"{LEGEND.get(state, state)} {share:.0%}")
+                    bar["hovertext"].append(f"island {island}: {LEGEND.get(state, state)} {share:.0%}")
                     base += share * ROW_HEIGHT
         traces = [_bars(state, STATE_COLORS[state], hoverinfo="text", **bar) for state, bar in bars.items()]
         traces += [self._crashes(), *self._hub_outages(), *self._rollbacks()]
-        layout: Json = {"barmode": "overlay", "bargap": 0, "height": 100 + 32 * len(self._names)}
-        return chart(title, traces, wide=True, xaxis=self._time_axis, yaxis=self._island_axis(), **layout)
+        layout: Json = {"barmode": "overlay", "bargap": 0, "height": 60 + 32 * len(self._names)}
+        return chart(title, traces, wide=True, yaxis=self._island_axis(), **layout, **self._time_axis)
 
     def _crashes(self) -> Json:
         """Mark each crash, since one that ends its job is followed only by queued time."""
@@ -159,10 +178,13 @@ class RunCharts:
         return [(x, -0.5, text), (x, len(self._names) - 0.5, text)]
 
     def curves(self) -> Iterator[Json]:
-        yield self._loss_chart("Training loss", _training_loss, "No data yet.")
-        yield self._loss_chart("Held-out loss", _held_out_loss, "No data yet. Needs validation.enable.")
-        norms = self._lines(lambda summary: _samples(summary, summary.delta_norms))
-        outliers = self._lines(lambda summary: ((one.t, one.value) for one in summary.outliers.all()))
+        yield self._loss_chart("Training loss", self._training_loss, "No data yet.")
+        yield self._loss_chart("Held-out loss", self._held_out_loss, "No data yet. Needs validation.enable.")
+        norms = self._lines(lambda summary: _samples(summary, summary.delta_norms), "delta norm {:.4g}")
+        outliers = self._lines(
+            lambda summary: ((one.t, one.value, one.step) for one in summary.outliers.all()),
+            "outlier with norm {:.4g}",
+        )
         for trace in outliers:
             trace |= {
                 "mode": "markers",
@@ -172,69 +194,105 @@ class RunCharts:
         logarithmic = axis("L2 norm (x: outlier)", type="log", minorloglabels="complete")
         yield self._chart("Delta norm", logarithmic, norms + outliers, "No data yet. Needs semi_sync.guard.")
         whole = axis("islands per merge", rangemode="tozero")
-        yield self._chart("Participation", whole, self._lines(_participants))
-        sent = self._lines(lambda summary: _bit_rate(summary, "bytes_sent"))
-        received = self._lines(lambda summary: _bit_rate(summary, "bytes_received"), "dot")
+        yield self._chart("Participation", whole, self._lines(_participants, "{:.3g} islands per merge"))
+        sent = self._lines(lambda summary: _bit_rate(summary, "bytes_sent"), "{:,.0f} bit/s sent")
+        received = self._lines(
+            lambda summary: _bit_rate(summary, "bytes_received"), "{:,.0f} bit/s received", "dot"
+        )
         rates = axis("bit/s sent (dotted: received)", rangemode="tozero", tickformat="~s")
         yield self._chart("Bandwidth", rates, sent + received)
         measured = {name for summary in self._summaries.values() for name in summary.consensus}
         if name := next(filter(measured.__contains__, CONSENSUS), ""):
-            lines = self._lines(lambda summary: _samples(summary, summary.consensus.get(name, Series())))
+            lines = self._lines(
+                lambda summary: _samples(summary, summary.consensus.get(name, Series())),
+                CONSENSUS[name] + " {:.4g}",
+            )
             yield self._chart("Consensus", axis(CONSENSUS[name]), lines)
 
     def lost_time(self) -> Json:
         lost = [
             one.totals() | {"repeated": self._summaries[i].repeated_s} for i, one in self._timelines.items()
         ]
-        unit, symbol = time_unit(max((sum(one.values()) for one in lost), default=0.0))
+        unit, layout = time_axis("time", max((sum(one.values()) for one in lost), default=0.0))
         traces = [
-            _bars(cause, color, x=amounts, y=list(range(len(lost))), orientation="h", hoverinfo="x+name")
+            _bars(
+                cause,
+                color,
+                x=[seconds / unit for seconds in amounts],
+                y=list(range(len(lost))),
+                orientation="h",
+                hoverinfo="text",
+                hovertext=[f"{LEGEND.get(cause, cause)}: {duration(seconds)}" for seconds in amounts],
+            )
             for cause, color in CAUSE_COLORS.items()
-            if any(amounts := [one.get(cause, 0.0) / unit for one in lost])
+            if any(amounts := [one.get(cause, 0.0) for one in lost])
         ]
-        axes: Json = {"xaxis": axis(f"time ({symbol})"), "yaxis": self._island_axis()}
-        return chart(
-            "Lost time by cause", traces, wide=True, barmode="stack", height=100 + 32 * len(lost), **axes
-        )
+        layout |= {"yaxis": self._island_axis(), "barmode": "stack", "height": 60 + 32 * len(lost)}
+        return chart("Lost time by cause", traces, wide=True, **layout)
 
     def _x(self, island: int, t: float) -> float:
         return (self._starts[island] + t) / self._unit
 
+    def _tokens(self, times: list[float]) -> list[float]:
+        """Return the tokens of all islands at these times on the common axis."""
+        return list(map(round, np.sum([np.interp(times, *count) for count in self._counts], axis=0)))
+
     def _island_axis(self) -> Json:
-        names = [f"{label(name)} " for name in self._names.values()]
+        short = (f"{i} {one.site}" if one.site else f"island {i}" for i, one in self._summaries.items())
+        wrapped = (wrap(name, NAME_WIDTH, max_lines=2, placeholder="…") for name in short)
+        names = ["<br>".join(f"{label(text)} " for text in lines) for lines in wrapped]
         return {
             "tickvals": list(range(len(names))),
             "ticktext": names,
             "autorange": "reversed",
             "showgrid": False,
+            "fixedrange": True,
         }
 
-    def _lines(self, points: Callable[[Summary], Points], dash: str = "solid") -> list[Json]:
-        return [
-            line(self._names[i], i, ((self._x(i, t), y) for t, y in points(summary)), dash)
-            | {"legendgroup": str(i), "showlegend": dash == "solid"}
-            for i, summary in self._summaries.items()
-        ]
+    def _lines(self, points: Callable[[Summary], Points], wording: str, dash: str = "solid") -> list[Json]:
+        """Return a curve over time for each island. ``wording`` formats a value for the pointer."""
 
-    def _loss_chart(self, title: str, points: Callable[[Summary], Points], empty: str) -> Json:
+        def marks(island: int) -> Iterator[Mark]:
+            for t, value, step in points(self._summaries[island]):
+                text = "" if value is None else f"step {step:,}<br>{wording.format(value)}"
+                yield self._x(island, t), value, text
+
+        return [line(name, island, marks(island), dash) for island, name in self._names.items()]
+
+    def _training_loss(self, island: int) -> list[Json]:
+        summary = self._summaries[island]
+        spans = list(spans_of(island, summary, self._starts[island]))
+        tokens = self._tokens([span.t for span in spans])
+        marks: list[Mark] = []
+        for x, span in zip(tokens, spans, strict=True):
+            marks += [BREAK] * span.is_resumed
+            marks.append((x, span.mean, span.describe()))
+        high = spikes(spans, summary.first_loss or 0.0)
+        tops: list[Mark] = [(tokens[i], spans[i].peak.loss, spans[i].describe()) for i in high]
+        name = self._names[island]
+        return [line(name, island, marks), stems(name, island, tops, [spans[i].mean for i in high])]
+
+    def _held_out_loss(self, island: int) -> list[Json]:
+        """Return one curve across all jobs. Once it has a slope, leave out step 1, whose loss would flatten the scale."""
+        samples = self._summaries[island].held_out.all()
+        trained = [sample for sample in samples if sample.step > 1]
+        shown = trained if len(trained) > 1 else samples
+        tokens = self._tokens([self._starts[island] + one.t for one in shown])
+        marks = (
+            (x, one.value, describe_held_out(one.step, one.value))
+            for x, one in zip(tokens, shown, strict=True)
+        )
+        return [line(self._names[island], island, marks)]
+
+    def _loss_chart(self, title: str, traces: Callable[[int], list[Json]], empty: str) -> Json:
         """Plot losses against the tokens of all islands, so that a wait in a queue takes no room."""
-        counts = [
-            np.array([(self._starts[i] + totals.t, totals.tokens) for totals in summary.curve()]).T
-            for i, summary in self._summaries.items()
-        ]
-        lines = []
-        for i, summary in self._summaries.items():
-            own = list(points(summary))
-            times = np.array([self._starts[i] + t for t, _ in own])
-            tokens = np.sum([np.interp(times, *count) for count in counts], axis=0).round().tolist()
-            pairs = zip(tokens, [loss for _, loss in own], strict=True)
-            lines.append(line(self._names[i], i, pairs) | {"legendgroup": str(i), "showlegend": True})
+        lines = [trace for island in self._summaries for trace in traces(island)]
         return chart(
             title, lines, empty, xaxis=axis("tokens of all islands", rangemode="tozero"), yaxis=axis("loss")
         )
 
     def _chart(self, title: str, y: Json, lines: list[Json], empty: str = "No data yet.") -> Json:
-        return chart(title, lines, empty, xaxis=self._time_axis, yaxis=y)
+        return chart(title, lines, empty, yaxis=y, **self._time_axis)
 
 
 def _bars(name: str, color: str, **fields: object) -> Json:
@@ -242,8 +300,7 @@ def _bars(name: str, color: str, **fields: object) -> Json:
 
 
 def _marks(name: str, marks: list[Mark], **style: object) -> Json:
-    points = {key: [mark[index] for mark in marks] for index, key in enumerate(("x", "y", "hovertext"))}
-    return {"type": "scatter", "name": name, "hoverinfo": "text", **points, **style}
+    return {"type": "scatter", "name": name, "hoverinfo": "text", **columns(marks), **style}
 
 
 def _shares(lost: dict[str, float], seconds: float) -> dict[str, float]:
@@ -259,19 +316,8 @@ def _means(summary: Summary, counter: str, mean: Callable[[Totals, Totals], floa
     earliest = {getattr(totals, counter): totals for totals in reversed(summary.curve())}
     for before, after in pairwise(reversed(earliest.values())):
         if after.starts > before.starts:
-            yield before.t, None
-        yield after.t, mean(before, after)
-
-
-def _training_loss(summary: Summary) -> Points:
-    return _means(summary, "losses", lambda a, b: (b.loss_sum - a.loss_sum) / (b.losses - a.losses))
-
-
-def _held_out_loss(summary: Summary) -> Points:
-    """Yield one curve across all jobs. Once it has a slope, leave out step 1, whose loss would flatten the scale."""
-    samples = summary.held_out.all()
-    trained = [sample for sample in samples if sample.step > 1]
-    return ((sample.t, sample.value) for sample in (trained if len(trained) > 1 else samples))
+            yield before.t, None, before.step
+        yield after.t, mean(before, after), after.step
 
 
 def _participants(summary: Summary) -> Points:
@@ -290,7 +336,10 @@ def _bit_rate(summary: Summary, counter: str) -> Points:
 
 def _samples(summary: Summary, series: Series[Sample]) -> Points:
     """Yield the samples, with a gap in the middle of each fault."""
-    gaps = [(fault.t + fault.recovery_s / 2, None) for fault in summary.faults if fault.recovery_s]
+    gaps = [
+        (fault.t + fault.recovery_s / 2, None, fault.step) for fault in summary.faults if fault.recovery_s
+    ]
     yield from sorted(
-        [*((sample.t, sample.value) for sample in series.all()), *gaps], key=lambda point: point[0]
+        [*((sample.t, sample.value, sample.step) for sample in series.all()), *gaps],
+        key=lambda point: point[0],
     )

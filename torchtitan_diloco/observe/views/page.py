@@ -12,8 +12,12 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco.observe.views.tables import Table
+from torchtitan_diloco.units import time_unit
 
 Json = dict[str, Any]
+Mark = tuple[float | None, float | None, str]
+"""A point of a chart, and the text that the pointer shows there."""
+BREAK: Mark = (None, None, "")
 
 PALETTE = (
     "#2f6fde", "#e8790c", "#1a9c6b", "#c2409a", "#7a5cd6", "#17a2b8", "#a67c00", "#d43f3f",
@@ -26,18 +30,45 @@ def label(text: str) -> str:
     return html.escape(text, quote=False)
 
 
-def line(name: str, index: int, points: Iterable[tuple[float, float | None]], dash: str = "solid") -> Json:
+def line(name: str, index: int, points: Iterable[Mark], dash: str = "solid") -> Json:
     """Build a curve in the palette's color ``index``. A value of None interrupts it."""
-    pairs = list(points)
-    gaps = sum(y is None for _, y in pairs)  # a point between two gaps needs a marker
-    return {
-        "name": label(name),
-        "x": [x for x, _ in pairs],
-        "y": [y for _, y in pairs],
-        "mode": "lines+markers" if len(pairs) < 30 or gaps > len(pairs) / 10 else "lines",
+    marks = list(points)
+    gaps = sum(y is None for _, y, _ in marks)  # a point between two gaps needs a marker
+    return _scatter(name, index, marks) | {
+        "mode": "lines+markers" if len(marks) < 30 or gaps > len(marks) / 10 else "lines",
         "marker": {"size": 5},
         "line": {"color": PALETTE[index % len(PALETTE)], "width": 1.8, "dash": dash},
+        "showlegend": dash == "solid",
     }
+
+
+def stems(name: str, index: int, tops: Sequence[Mark], bases: Sequence[float]) -> Json:
+    """Build markers above the curve ``index``, each with a line down to the curve's value in ``bases``."""
+    color = PALETTE[index % len(PALETTE)]
+    lengths = [(y or 0.0) - base for (_, y, _), base in zip(tops, bases, strict=True)]
+    down = {"symmetric": False, "array": [0] * len(lengths), "arrayminus": lengths}
+    return _scatter(name, index, tops) | {
+        "mode": "markers",
+        "marker": {"symbol": "triangle-up", "size": 9, "color": color},
+        "error_y": down | {"color": color, "thickness": 1, "width": 0},
+        "showlegend": False,
+    }
+
+
+def columns(marks: Sequence[Mark]) -> Json:
+    """Return the fields of a trace with these points."""
+    return {key: [mark[index] for mark in marks] for index, key in enumerate(("x", "y", "hovertext"))}
+
+
+def _scatter(name: str, index: int, marks: Sequence[Mark]) -> Json:
+    hover = "%{fullData.name}<br>%{hovertext}<extra></extra>"
+    return {"name": label(name), "legendgroup": str(index), "hovertemplate": hover, **columns(marks)}
+
+
+def time_axis(title: str, longest_s: float, **options: Any) -> tuple[int, Json]:
+    """Return the seconds per unit of an axis, and the layout with that x axis. The page keeps a zoom if the unit changes."""
+    unit, symbol = time_unit(longest_s)
+    return unit, {"xaxis": axis(f"{title} ({symbol})", **options), "meta": {"unit": unit}}
 
 
 def axis(title: str, **options: Any) -> Json:

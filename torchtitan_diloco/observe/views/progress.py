@@ -11,6 +11,7 @@ import numpy as np
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.summary.clocks import start_times
 from torchtitan_diloco.observe.summary.model import Run, Sample
+from torchtitan_diloco.observe.views.loss_spans import Span, describe_held_out, joined, spans_of
 
 TRAINING_POINTS = 200
 
@@ -25,13 +26,28 @@ class Point(NamedTuple):
 
 
 class Progress:
-    """``curves`` holds the "held-out" and the "training" loss."""
+    """The losses of one run.
+
+    Attributes:
+        curves: The "held-out" and the "training" loss.
+        texts: For each point of those, what the pointer shows.
+        spans: The losses behind each point of the training loss.
+    """
 
     def __init__(self, run: Run) -> None:
         self.run, self.summaries = run, run.summaries()
         self.starts = start_times(self.summaries)
         self.wall_s = max((self.starts[i] + one.totals.t for i, one in self.summaries.items()), default=0.0)
-        self.curves = {"held-out": self._held_out(), "training": self._locate(self._training())}
+        self.spans = self._training()
+        held_out = self._held_out()
+        self.curves = {
+            "held-out": [point for point, _ in held_out],
+            "training": self._locate([(span.t, span.mean) for span in self.spans]),
+        }
+        self.texts = {
+            "held-out": [describe_held_out(step, point.loss) for point, step in held_out],
+            "training": [span.describe() + f"<br>on island {span.peak.island}" for span in self.spans],
+        }
 
     def latest_training_loss(self) -> float | None:
         """Average the last logged losses of the islands that trained last. Return None if any is not finite."""
@@ -50,22 +66,16 @@ class Progress:
         finite = [loss for loss in losses if loss is not None]
         return fmean(finite) if finite == losses else None
 
-    def _training(self) -> list[tuple[float, float | None]]:
+    def _training(self) -> list[Span]:
         """Average the losses of all islands over consecutive intervals."""
-        pieces = sorted(
-            (self.starts[island] + b.t, b.loss_sum - a.loss_sum, b.losses - a.losses)
-            for island, summary in self.summaries.items()
-            for a, b in pairwise(summary.curve())
-            if b.losses > a.losses
-        )
-        if not pieces:
+        spans = sorted(span for i, one in self.summaries.items() for span in spans_of(i, one, self.starts[i]))
+        if not spans:
             return []
-        count = max(1, min(TRAINING_POINTS, len(pieces) // len(self.summaries)))
-        parts = np.array_split(np.array(pieces), count)
-        return [(float(part[-1, 0]), float(part[:, 1].sum() / part[:, 2].sum())) for part in parts]
+        count = max(1, min(TRAINING_POINTS, len(spans) // len(self.summaries)))
+        return [joined(spans[part[0] : part[-1] + 1]) for part in np.array_split(range(len(spans)), count)]
 
-    def _held_out(self) -> list[Point]:
-        """Average the islands' validations of the same step."""
+    def _held_out(self) -> list[tuple[Point, int]]:
+        """Average the islands' validations of the same step, and return each with its step."""
         traits = method_traits(self.run.method)
         # Where islands may set their own H, equal steps belong together only if they follow the same slot.
         same_steps = traits.gossip or traits.standalone or traits.hub_clock or traits.per_step
@@ -79,7 +89,8 @@ class Progress:
             losses = [sample.value for sample in group.values() if sample.value is not None]
             known_at = min(times) if len(set(losses)) == 1 else max(times)
             points.append((known_at, fmean(losses) if len(losses) == len(group) else None))
-        return sorted(self._locate(points, list(groups.values())), key=lambda point: point.wall_s)
+        located = zip(self._locate(points, list(groups.values())), (step for step, _ in groups), strict=True)
+        return sorted(located, key=lambda each: each[0].wall_s)
 
     def _locate(
         self, losses: list[tuple[float, float | None]], samples: Sequence[dict[int, Sample]] = ()
