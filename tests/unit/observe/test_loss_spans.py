@@ -29,6 +29,10 @@ def test_the_spikes_and_nothing_else_are_marked(tmp_path, high, noise):
     assert spikes_in(trained(3000, high, noise), tmp_path) == [(10.0, step) for step in high]
 
 
+def test_the_noise_of_a_young_run_with_small_batches_is_no_spike(tmp_path):
+    assert spikes_in(trained(200, high=(150,), noise=0.3), tmp_path) == [(10.0, 150)]
+
+
 def test_a_rollback_discards_its_spike(tmp_path):
     log = trained(1000, high=(100, 995)).event("rewind", step=900, generation=1, to=900).join(900).train(200)
     assert spikes_in(log, tmp_path) == [(10.0, 100)]

@@ -26,9 +26,9 @@ class AlertsConfig:
     timeout_s: Annotated[float, SECONDS] = 30.0
     """Seconds that the webhook or the command may take before the message is sent again."""
     queue_s: Annotated[float, SECONDS] = QUEUE_S
-    """Seconds that an island may wait for its next job before the hub raises `site_gone`."""
+    """Seconds that an island may wait for its next job before `site_gone` is raised."""
     startup_s: Annotated[float, SECONDS] = STARTUP_S
-    """Seconds that a running island may load, compile, save or validate without a step before the hub raises `site_gone`."""
+    """Seconds that a running island may load, compile, save or validate without a step before `site_gone` is raised."""
 
     @property
     def has_receiver(self) -> bool:

@@ -9,7 +9,7 @@ from torchtitan_diloco.observe.summary.model import Summary
 from torchtitan_diloco.observe.views.tables import loss
 
 NOISE_FACTOR, LEAST_SHARE = 3, 0.05
-"""A spike exceeds its mean by this many times the usual excess of a peak, and by this share of the mean."""
+"""A spike exceeds its mean by this many times the curve's noise, and by this share of the mean."""
 
 
 class Peak(NamedTuple):
@@ -71,7 +71,10 @@ def joined(spans: Sequence[Span]) -> Span:
 
 def spikes(spans: Sequence[Span], first_loss: float) -> list[int]:
     """Return the indices of the spans whose peaks stand out from the noise, and from the descent from ``first_loss``."""
-    noise = median_low([span.peak.loss - span.mean for span in spans] or [0.0])
+    # The noise of short spans shows between them, and that of long ones within them.
+    between = median_low([abs(after.mean - before.mean) for before, after in pairwise(spans)] or [0.0])
+    within = median_low([span.peak.loss - span.mean for span in spans] or [0.0])
+    noise = between + within
     found = []
     for index, span in enumerate(spans):
         level = max(span.mean, spans[index - 1].mean if index else first_loss)
