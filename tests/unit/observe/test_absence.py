@@ -86,6 +86,10 @@ CASES = {
     "crashed": (lambda: job(20 * MINUTE).event("error", kind="crash"), GONE),
     "killed": (lambda: job(20 * MINUTE), GONE),
     "killed days ago": (lambda: job(4 * DAY), GONE),
+    "requeued after a wait": (
+        lambda: job(HOUR, jobs_left=0).event("alert", kind="not_joined", message="no peer").event("drain"),
+        [("not_joined", 1)],
+    ),
     "failed days ago": (lambda: job(4 * DAY).event("error", kind="config"), [("failed", 1)]),
 }
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from torchtitan_diloco.observe.events import NOT_JOINED
+from torchtitan_diloco.observe.events import NO_DATA, NOT_JOINED
 from torchtitan_diloco.observe.summary.model import FRESH_S, Fault, Run
 from torchtitan_diloco.observe.summary.watch import Activity, Facts, Watch, judge
 from torchtitan_diloco.observe.views.states import running, state_of
@@ -14,6 +14,8 @@ ACTIVITIES: dict[str, Activity] = {
     "stopped": "stopped", "down": "crashed", "silent": "crashed",
 }  # fmt: skip
 """By the state of an island that is not running."""
+WHY_AWAY = (NOT_JOINED, NO_DATA)
+"""The kinds of alert that say why an island has stopped. They last as long as its absence, and its job may requeue itself."""
 
 
 def judge_island(run: Run, island: int) -> dict[str, str]:
@@ -21,6 +23,8 @@ def judge_island(run: Run, island: int) -> dict[str, str]:
     report = run.islands[island]
     limits = run.hub_state or report
     watch = _watch(run, island)
+    if any(kind in report.summary.alerts for kind in WHY_AWAY):
+        watch = replace(watch, facts=replace(watch.facts, gave_up=True))
     return judge(
         watch, limits.queue_s, limits.startup_s, has_hub=run.hub is not None, is_run_idle=not running(run)
     )
@@ -73,7 +77,7 @@ def _watch_from_report(run: Run, island: int) -> Watch:
         interval_s=summary.usual_interval_s(),
         walltime_left_s=None if summary.deadline is None else summary.deadline - heard_t,
         jobs_left=summary.jobs_left,
-        gave_up=state == "stopped" and (summary.unmerged_s is not None or NOT_JOINED in summary.alerts),
+        gave_up=state == "stopped" and summary.unmerged_s is not None,
         is_paused=summary.is_chain_stopped or _was_stopped_by_hand(run, island),
     )
     silent_s = 0.0

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.observe.events import MILESTONE_COMMAND, NO_DATA, NOT_JOINED
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
-from torchtitan_diloco.observe.views.absence import has_died, judge_island
+from torchtitan_diloco.observe.views.absence import WHY_AWAY, has_died, judge_island
 from torchtitan_diloco.observe.views.completion import has_ended
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.loss_checks import diverged_held_out, diverged_training, rising_held_out
@@ -279,10 +279,7 @@ def _raised_by_islands(run: Run) -> Iterator[Alert]:
         for kind, text in summary.alerts.items():
             if kind == MILESTONE_COMMAND and summary.absent_publisher in returned:
                 continue  # the island that runs the command has finished since, and reports for itself
-            # `not_joined` and `no_data` say why the island is away, so they last as long as that.
-            has_expired = _is_abandoned(run, island) and kind != NOT_JOINED
-            if kind == NO_DATA:
-                has_expired = run.islands[island].retired
+            has_expired = run.islands[island].retired if kind in WHY_AWAY else _is_abandoned(run, island)
             yield Alert(kind, f"island {island}: {text}", island, kind not in ONE_OFF and not has_expired)
 
 

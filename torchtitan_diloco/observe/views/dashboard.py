@@ -91,6 +91,8 @@ class RunCharts:
         }
         self._end = end
         self._unit, self._time_axis = time_axis("time since start", end, rangemode="tozero")
+        # Plotly would pad the axis by half the distance between two bars of a rare state.
+        self._time_axis["xaxis"]["autorangeoptions"] = {"clipmin": 0, "clipmax": 1.02 * end / self._unit or 1}
         self._counts = [
             np.array([(self._starts[i] + totals.t, totals.tokens) for totals in summary.curve()]).T
             for i, summary in self._summaries.items()
