@@ -46,7 +46,6 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         is_ending: Whether its history has spent the token budget, so that no other can pass it any more.
         tag: The ``RunKey.tag`` of its token; "" up to release 0.9.0.
         has_no_data: Whether its loader has ended, so that it trains no more.
-        left_for: With ``has_left``, "failure" after an error, and "pause" if the operator has stopped its chain.
     """
 
     island: int
@@ -68,7 +67,6 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     is_ending: bool = False
     tag: str = ""
     has_no_data: bool = False
-    left_for: str = ""
 
     @property
     def is_empty(self) -> bool:
