@@ -49,8 +49,8 @@ def test_two_logs_give_the_summary_of_one_log_with_both_jobs(report_of):
     assert both.held_out.all() == whole.held_out.all() == both.latest_held_out
     points = [{(each.t, each.starts): astuple(each) for each in one.curve()} for one in (both, whole)]
     assert points[0].keys() == points[1].keys()
-    assert all(points[0][key][:-1] == pytest.approx(values[:-1]) for key, values in points[1].items())
-    assert [each.peak for each in both.curve() if each.peak] == [each.peak for each in whole.history.all()]
+    assert all(points[0][key] == pytest.approx(values) for key, values in points[1].items())
+    assert both.peaks == whole.peaks
     assert both.timeline.totals() == pytest.approx(whole.timeline.totals())
     assert [fault.t for fault in both.faults] == [fault.t for fault in whole.faults]
 

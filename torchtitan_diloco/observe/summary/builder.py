@@ -25,7 +25,6 @@ from torchtitan_diloco.observe.summary.model import (
     Sample,
     Summary,
     Totals,
-    with_higher_peak,
 )
 from torchtitan_diloco.observe.summary.node_time import NodeMeter
 from torchtitan_diloco.observe.summary.series import Series
@@ -198,8 +197,19 @@ class SummaryBuilder(Struct):
         totals.step, totals.loss_sum = step, loss_sum
         totals.losses += losses
         totals.tokens += last.tokens * (steps + step - counted)
-        peak = (highest, highest_step) if losses else None
-        summary.history.add(replace(totals, peak=peak), self.points, len(batch), with_higher_peak)
+        if losses:
+            self._add_peak(highest, highest_step)
+        summary.history.add(replace(totals), self.points, len(batch))
+
+    def _add_peak(self, loss: float, step: int) -> None:
+        summary = self.summary
+        kept_step = summary.history.items[-1].step if summary.history.items else 0
+        if summary.peaks and summary.peaks[-1][1] > kept_step:
+            summary.peaks[-1] = max(summary.peaks[-1], (loss, step))
+            return
+        if len(summary.peaks) >= self.points:  # the history has been thinned out
+            summary.peaks = [peak for _, peak in sorted(summary.peaks_by_point().items())]
+        summary.peaks.append((loss, step))
 
     def _unlogged_tokens(self, step: int) -> int:
         """Return the tokens from the latest `inner` event to ``step``. For an island that skips steps, it is an estimate."""
@@ -224,6 +234,7 @@ class SummaryBuilder(Struct):
         for series in curves:
             while (last := series.last()) is not None and last.step > step:
                 series.pop()
+        summary.peaks = [peak for peak in summary.peaks if peak[1] <= step]
         summary.latest_losses, self._norms = [], {}
         summary.latest_held_out = [sample for sample in summary.latest_held_out if sample.step <= step]
         summary.validated_since = min(summary.validated_since, step + 1)

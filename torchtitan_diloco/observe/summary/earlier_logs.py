@@ -1,6 +1,6 @@
 """Join the summaries of an island's event logs. An island begins a new log when it has lost its folder."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from functools import reduce
 from typing import TypeVar
@@ -8,7 +8,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from torchtitan_diloco.observe.summary.builder import outage_cause
-from torchtitan_diloco.observe.summary.model import LATEST, POINTS, Sample, Summary, Totals, with_higher_peak
+from torchtitan_diloco.observe.summary.model import LATEST, POINTS, Sample, Summary, Totals
 from torchtitan_diloco.observe.summary.rollbacks import rolled_back
 from torchtitan_diloco.observe.summary.series import Series, Timeline
 from torchtitan_diloco.observe.tokens import TokenCounts, total
@@ -63,7 +63,8 @@ def _continued(past: Summary, now: Summary) -> Summary:
         log_origin=now.origin,
         unconfirmed_tokens=unconfirmed,
         totals=_totals_after(before, now.totals),
-        history=_series(history, with_higher_peak),
+        history=_series(history),
+        peaks=past.peaks + now.peaks,
         held_out=samples(past.held_out, now.held_out),
         latest_held_out=held_out[-LATEST:],
         validated_since=now.validated_since or validated_since,
@@ -121,9 +122,8 @@ def _account_after(carried: TokenCounts | None, own: TokenCounts) -> TokenCounts
 
 
 def _totals_after(before: Totals, own: Totals) -> Totals:
-    counters = (name for name in Totals.__struct_fields__ if name not in ("step", "peak"))
-    sums = {name: getattr(before, name) + getattr(own, name) for name in counters}
-    return replace(own, step=own.step or before.step, **sums)  # an island has no step until it has joined
+    sums = {name: getattr(before, name) + getattr(own, name) for name in Totals.__struct_fields__}
+    return replace(Totals(**sums), step=own.step or before.step)  # an island has no step until it has joined
 
 
 def _sample_after(before: Totals, own: Sample) -> Sample:
@@ -131,10 +131,10 @@ def _sample_after(before: Totals, own: Sample) -> Sample:
     return replace(own, t=before.t + own.t, tokens=tokens, bytes_sent=before.bytes_sent + own.bytes_sent)
 
 
-def _series(items: Sequence[T], join: Callable[[T, T], T] | None = None) -> Series[T]:
+def _series(items: Sequence[T]) -> Series[T]:
     series: Series[T] = Series()
     for item in items:
-        series.add(item, 4 * POINTS, join=join)
+        series.add(item, 4 * POINTS)
     return series
 
 

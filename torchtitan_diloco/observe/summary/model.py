@@ -3,10 +3,10 @@
 Times are seconds since the island's first event unless stated otherwise, so they do not depend on a site's clock.
 """
 
+from bisect import bisect_left
 from typing import Annotated
 
 from msgspec import Meta, Struct, field
-from msgspec.structs import replace
 
 from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S, AlertsConfig
 from torchtitan_diloco.durations import usual_s
@@ -45,11 +45,7 @@ CAUSES = {
 
 
 class Totals(Struct, array_like=True, gc=False):
-    """Cumulative counters. The difference between two samples gives exact means, however many were dropped.
-
-    Attributes:
-        peak: In a curve, the highest finite loss since the previous sample, and its step.
-    """
+    """Cumulative counters. The difference between two samples gives exact means, however many were dropped."""
 
     t: float = 0.0
     step: int = 0
@@ -62,13 +58,6 @@ class Totals(Struct, array_like=True, gc=False):
     bytes_received: int = 0
     stall_s: float = 0.0
     starts: int = 0
-    peak: tuple[float, int] | None = None
-
-
-def with_higher_peak(dropped: Totals, kept: Totals) -> Totals:
-    if dropped.peak and not (kept.peak and kept.peak >= dropped.peak):
-        return replace(kept, peak=dropped.peak)
-    return kept
 
 
 class Sample(Struct, array_like=True, omit_defaults=True, gc=False):
@@ -136,6 +125,7 @@ class Summary(Struct):
         merge_t: When the island last saw a slot commit.
         merge_gaps, latest_step_s: The latest times between two such commits, and the latest values of ``step_s``.
         resumed_t: When it last started after a clean stop.
+        peaks: The highest finite loss between each two points of ``history``, and its step.
         first_step, first_loss: The first logged step and its loss.
         latest_losses: The training losses logged last, without the first one and those of steps that the guard withholds.
         guard_state: "waiting" or "probation" while the guard withholds the island's progress, and else "healthy".
@@ -260,6 +250,7 @@ class Summary(Struct):
     node_s: float = 0.0
     trained_node_s: float = 0.0
     is_chain_stopped: bool = False
+    peaks: list[tuple[float, int]] = []
 
     def delay_share(self) -> float | None:
         """Return the delay as a share of the sync interval. It exceeds 1 if the island misses rounds."""
@@ -274,6 +265,11 @@ class Summary(Struct):
     def curve(self) -> list[Totals]:
         """Return the counters over time, from zero to their current values."""
         return [Totals(starts=1), *self.history.all(), self.totals]
+
+    def peaks_by_point(self) -> dict[int, tuple[float, int]]:
+        """Map the index of a point in ``curve`` to the highest of the ``peaks`` since the previous point."""
+        steps = [point.step for point in self.curve()]
+        return {bisect_left(steps, step): (loss, step) for loss, step in sorted(self.peaks)}
 
     def held_out_shares(self) -> tuple[float, ...]:
         """Return the shares that weigh the held-out loss, in the order of the sources' names."""

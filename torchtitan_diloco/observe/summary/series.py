@@ -1,6 +1,6 @@
 """Time series of bounded size. Each halves its resolution when it is full."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Annotated, Generic, TypeVar
 
 from msgspec import Meta, Struct
@@ -18,21 +18,14 @@ class Series(Struct, Generic[T]):
     stride: int = 1
     due: int = 1
 
-    def add(self, item: T, limit: int, count: int = 1, join: Callable[[T, T], T] | None = None) -> None:
-        """Add the last of ``count`` items, where ``count`` is at most ``due``. ``limit`` must be even.
-
-        ``join`` is given each item that is dropped and the one after it, and returns what to keep instead of that.
-        """
-        if join and self.latest is not None:
-            item = join(self.latest, item)
+    def add(self, item: T, limit: int, count: int = 1) -> None:
+        """Add the last of ``count`` items, where ``count`` is at most ``due``. ``limit`` must be even."""
         self.latest = item
         self.due -= count
         if not self.due:
             self.items.append(item)
             if len(self.items) >= limit:
-                kept = self.items[1::2]
-                self.items = list(map(join, self.items[::2], kept)) if join else kept
-                self.stride *= 2
+                self.items, self.stride = self.items[1::2], 2 * self.stride
             self.latest, self.due = None, self.stride
 
     def all(self) -> list[T]:

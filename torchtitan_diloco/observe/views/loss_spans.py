@@ -46,11 +46,12 @@ class Span(NamedTuple):
 def spans_of(island: int, summary: Summary, start: float) -> Iterator[Span]:
     """Yield the spans of an island whose first event is at time ``start``."""
     starts = 1
-    for before, after in pairwise(summary.curve()):
+    peaks = summary.peaks_by_point()
+    for index, (before, after) in enumerate(pairwise(summary.curve()), 1):
         total = after.loss_sum - before.loss_sum
         if (losses := after.losses - before.losses) > 0:
             # The reports that a hub has stored before 1.0 have no peaks.
-            highest, step = after.peak or (total / losses, after.step)
+            highest, step = peaks.get(index, (total / losses, after.step))
             first_step = min(before.step + 1, step)
             peak = Peak(highest, step, island)
             yield Span(start + after.t, first_step, after.step, total, losses, peak, after.starts > starts)
