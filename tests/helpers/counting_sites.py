@@ -96,7 +96,10 @@ class Fleet:
             self.clock.at(when, lambda change=change: setattr(route, "outages", route.outages + change))
 
     def status(self):
-        return run_status(read_folders(self.folder))
+        run = read_folders(self.folder)
+        for report in run.islands.values():
+            report.quiet_s = 0.0  # the events have the times of the virtual clock
+        return run_status(run)
 
     def check_accounts(self):
         """Compare the accounts of a finished run with the anchor. Return the lost tokens by cause."""

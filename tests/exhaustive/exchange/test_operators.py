@@ -189,7 +189,8 @@ def test_the_overtaken_work_is_lost_without_an_alert_and_one_fork_is_kept(run):
         assert len(list(small.folder.glob("*/forks/*"))) == 1
         report = audit_run([small.folder])
         assert report.ok and report.epochs[0].consumed >= tokens(small)
-    assert not [alert for alert in find_alerts(read_folders(small.folder)) if alert.active]
+    # By the real clock, the virtual run stopped decades ago.
+    assert {alert.kind for alert in find_alerts(read_folders(small.folder)) if alert.active} <= {"site_gone"}
     entries, _ = read_ledger(small.folder / "island-1/ledger.jsonl")
     assert sum(entry["kind"] == "fork" for entry in entries) == 2
 
@@ -241,7 +242,8 @@ def test_an_amendment_survives_an_overtaking_and_an_older_one_does_not_return(ru
     run.run(300)
     for site in run.sites:
         assert settings_in_effect({}, agreed_in(site.saved_state))[LR_SCALE] == 0.1
-    assert not [alert for alert in find_alerts(read_folders(small.folder)) if alert.active]
+    # By the real clock, the virtual run stopped decades ago.
+    assert {alert.kind for alert in find_alerts(read_folders(small.folder)) if alert.active} <= {"site_gone"}
 
 
 @pytest.mark.parametrize("fragments, overlap", [(1, 0), (2, 2)])
