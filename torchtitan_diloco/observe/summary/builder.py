@@ -53,6 +53,8 @@ class SummaryBuilder(Struct):
     summary: Summary = field(default_factory=Summary)
     zero: float = 0.0
     """Epoch seconds of time 0 on the clock of the latest event."""
+    jobs_at_start: int | None = None
+    """``Summary.jobs_left`` as the latest job has counted them."""
     _joined: bool = False
     _async_checkpoint: bool = False
     _lost_count: bool = False  # whether a restart lost part of the trainer's token count
@@ -179,11 +181,14 @@ class SummaryBuilder(Struct):
         summary.deadline = last.deadline - self.zero if last.deadline else summary.deadline
         step, steps, loss_sum, losses = totals.step, 0, totals.loss_sum, len(batch)
         counted = step
+        highest, highest_step = -math.inf, 0
         for event in batch:
             if event.loss is None:
                 losses -= 1
             else:
                 loss_sum += event.loss
+                if event.loss >= highest:
+                    highest, highest_step = event.loss, event.step
             if event.steps:  # the step number jumped, so the event says how many steps were trained
                 steps += step - counted + event.steps
                 counted = step = event.step
@@ -192,7 +197,19 @@ class SummaryBuilder(Struct):
         totals.step, totals.loss_sum = step, loss_sum
         totals.losses += losses
         totals.tokens += last.tokens * (steps + step - counted)
+        if losses:
+            self._add_peak(highest, highest_step)
         summary.history.add(replace(totals), self.points, len(batch))
+
+    def _add_peak(self, loss: float, step: int) -> None:
+        summary = self.summary
+        kept_step = summary.history.items[-1].step if summary.history.items else 0
+        if summary.peaks and summary.peaks[-1][1] > kept_step:
+            summary.peaks[-1] = max(summary.peaks[-1], (loss, step))
+            return
+        if len(summary.peaks) >= self.points:  # the history has been thinned out
+            summary.peaks = [peak for _, peak in sorted(summary.peaks_by_point().items())]
+        summary.peaks.append((loss, step))
 
     def _unlogged_tokens(self, step: int) -> int:
         """Return the tokens from the latest `inner` event to ``step``. For an island that skips steps, it is an estimate."""
@@ -217,6 +234,7 @@ class SummaryBuilder(Struct):
         for series in curves:
             while (last := series.last()) is not None and last.step > step:
                 series.pop()
+        summary.peaks = [peak for peak in summary.peaks if peak[1] <= step]
         summary.latest_losses, self._norms = [], {}
         summary.latest_held_out = [sample for sample in summary.latest_held_out if sample.step <= step]
         summary.validated_since = min(summary.validated_since, step + 1)
@@ -445,7 +463,7 @@ class SummaryBuilder(Struct):
         summary.method, summary.site = event.method or summary.method, event.site
         summary.state, summary.reason, summary.interval_s = "starting", "", 0.0
         summary.deadline = event.deadline and event.deadline - self.zero
-        summary.jobs_left = event.jobs_left
+        summary.jobs_left = self.jobs_at_start = event.jobs_left
         summary.run_steps = event.run_steps
         summary.last_step = event.last_step
         summary.weighting = event.weighting
@@ -545,6 +563,6 @@ def _is_freeze(gap_s: float, usual_s: float) -> bool:
 
 def outage_cause(state: str) -> str:
     """Return the cause of the time lost while an island is not running."""
-    return {"stopped": "stopped", "done": "stopped", "retired": "stopped", "silent": "unresponsive"}.get(
-        state, "crash"
-    )
+    if state in ("stopped", "done", "retired", "out of data"):
+        return "stopped"
+    return "unresponsive" if state == "silent" else "crash"

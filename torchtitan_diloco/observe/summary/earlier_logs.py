@@ -64,6 +64,7 @@ def _continued(past: Summary, now: Summary) -> Summary:
         unconfirmed_tokens=unconfirmed,
         totals=_totals_after(before, now.totals),
         history=_series(history),
+        peaks=past.peaks + now.peaks,
         held_out=samples(past.held_out, now.held_out),
         latest_held_out=held_out[-LATEST:],
         validated_since=now.validated_since or validated_since,
@@ -113,7 +114,7 @@ def _carried_account(past: Summary, now: Summary) -> TokenCounts | None:
     if now.account and inherited > past.account.trained / 2 and now.account.merged >= past.account.merged:
         return None
     # The unmerged work was in the lost checkpoints.
-    return total([past.account, TokenCounts(lost={"crash": past.account.pending})])
+    return total([past.account, TokenCounts(lost={"purge": past.account.pending})])
 
 
 def _account_after(carried: TokenCounts | None, own: TokenCounts) -> TokenCounts:

@@ -2,15 +2,26 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import groupby
-from operator import attrgetter
 from statistics import fmean
 
 from torchtitan_diloco.observe.summary.clocks import hub_zero
 from torchtitan_diloco.observe.summary.model import Fault, Run
+from torchtitan_diloco.observe.views.absence import faults_of
 from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation, source_table
+from torchtitan_diloco.observe.views.loss_spans import spikes
 from torchtitan_diloco.observe.views.node_hours import node_table
-from torchtitan_diloco.observe.views.page import Json, axis, chart, content, line, table
+from torchtitan_diloco.observe.views.page import (
+    Json,
+    Mark,
+    axis,
+    chart,
+    content,
+    line,
+    stems,
+    table,
+    time_axis,
+)
 from torchtitan_diloco.observe.views.progress import Point, Progress
 from torchtitan_diloco.observe.views.states import state_of
 from torchtitan_diloco.observe.views.status import run_status, warnings_of
@@ -24,7 +35,7 @@ from torchtitan_diloco.observe.views.tables import (
     to_csv,
 )
 from torchtitan_diloco.observe.views.tokens import accounts_of, run_account, token_fields
-from torchtitan_diloco.units import duration, size, time_unit
+from torchtitan_diloco.units import duration, size
 
 DECISION = (
     Column("run", "run"),
@@ -76,7 +87,7 @@ class Comparison:
         return node_table(rows, first=DECISION[:1])
 
     def faults(self) -> Table:
-        caption = "Recovery ends at the island's next logged step, or when the hub is back."
+        caption = "Recovery ends at the island's next logged step, or when the hub is back. A dash means no recovery."
         rows = [row for row in self._interruptions() if not row["is_planned"]]
         return Table("Faults", FAULTS, rows, caption if rows else "None.")
 
@@ -89,8 +100,8 @@ class Comparison:
             {"run": one.run.name, "island": island, "wall_s": one.starts[island] + fault.t}
             | {key: getattr(fault, key) for key in ("step", "kind", "recovery_s", "reason", "is_planned")}
             for one in self._runs
-            for island, summary in one.summaries.items()
-            for fault in summary.faults
+            for island in one.summaries
+            for fault in faults_of(one.run, island)
             if not _is_final_stop(fault)
         ]
         return rows + [row for one in self._runs for row in _hub_crashes(one)]
@@ -167,7 +178,7 @@ class Comparison:
 
     def _row(self, one: Progress) -> Row:
         summaries, target = one.summaries.values(), self._target
-        final = {metric: points[-1].loss if points else None for metric, points in one.curves.items()}
+        held_out = [] if lacks_final_validation(one.run) else one.curves["held-out"]
         reached = (
             p
             for p in one.curves[self._metric]
@@ -179,8 +190,8 @@ class Comparison:
             "run": one.run.name,
             "method": one.run.method,
             "islands": len(one.run.islands),
-            "held_out_loss": None if lacks_final_validation(one.run) else final["held-out"],
-            "training_loss": final["training"],
+            "held_out_loss": held_out[-1].loss if held_out else None,
+            "training_loss": one.latest_training_loss(),
             "tokens": sum(summary.totals.tokens for summary in summaries),
             "wall_s": one.wall_s,
             "target_metric": self._metric,
@@ -189,8 +200,7 @@ class Comparison:
             "bytes_sent": sum(summary.totals.bytes_sent for summary in summaries),
             "bytes_received": sum(summary.totals.bytes_received for summary in summaries),
             "stall_share": _mean([summary.stall_share() for summary in summaries]),
-            "faults": sum(s.fault_count - sum(map(_is_final_stop, s.faults)) for s in summaries)
-            + len(crashes),
+            "faults": sum(_fault_count(one.run, island) for island in one.summaries) + len(crashes),
             "recovery_s": _mean(
                 [fault.recovery_s for summary in summaries for fault in summary.faults] + crashes
             ),
@@ -200,27 +210,39 @@ class Comparison:
     def _charts(self, metric: str) -> Iterator[Json]:
         if not any(one.curves[metric] for one in self._runs):
             return
-        unit, symbol = time_unit(max(one.wall_s for one in self._runs))
+        unit, by_time = time_axis("time since start", max(one.wall_s for one in self._runs))
         sent = [points[-1].bytes_sent for one in self._runs if (points := one.curves[metric])]
         scale = {"type": "log", "dtick": 1} if 0 < 20 * min(sent) < max(sent) else {}
         for name, key, divisor, x in (
             ("tokens", "tokens", 1, axis("tokens of all islands")),
-            ("wall time", "wall_s", unit, axis(f"time since start ({symbol})")),
+            ("wall time", "wall_s", unit, by_time["xaxis"]),
             ("bytes", "bytes_sent", 1, axis("sent by all islands", tickformat="~s", ticksuffix="B", **scale)),
         ):
-            lines = [
-                line(one.run.name, i, _loss_by(key, divisor, one.curves[metric]))
-                for i, one in enumerate(self._runs)
-            ]
+            lines = []
+            for index, one in enumerate(self._runs):
+                xs = [getattr(point, key) / divisor for point in one.curves[metric]]
+                lines.append(line(one.run.name, index, _loss_by(xs, one.curves[metric], one.texts[metric])))
+                if metric == "training":
+                    lines.append(_spikes(one, index, xs))
             yield chart(
                 f"{metric.capitalize()} loss by {name}", lines, xaxis=x, yaxis=axis("loss"), height=300
             )
 
 
-def _loss_by(key: str, divisor: float, points: Sequence[Point]) -> Iterator[tuple[float, float | None]]:
+def _loss_by(xs: Sequence[float], points: Sequence[Point], texts: Sequence[str]) -> Iterator[Mark]:
     """Average the losses with the same x, such as all those between two exchanges."""
-    for x, group in groupby(points, attrgetter(key)):
-        yield x / divisor, _mean([point.loss for point in group])
+    for x, group in groupby(range(len(xs)), xs.__getitem__):
+        first, *others = group
+        mean = _mean([points[index].loss for index in (first, *others)])
+        is_averaged = others and mean is not None
+        yield x, mean, f"mean loss {loss(mean)} of {1 + len(others)} points" if is_averaged else texts[first]
+
+
+def _spikes(one: Progress, index: int, xs: Sequence[float]) -> Json:
+    first_loss = max((summary.first_loss or 0.0 for summary in one.summaries.values()), default=0.0)
+    high = spikes(one.spans, first_loss)
+    tops: list[Mark] = [(xs[i], one.spans[i].peak.loss, one.texts["training"][i]) for i in high]
+    return stems(one.run.name, index, tops, [one.spans[i].mean for i in high])
 
 
 def _hub_crashes(one: Progress) -> list[Row]:
@@ -238,6 +260,12 @@ def _hub_crashes(one: Progress) -> list[Row]:
         row | {"wall_s": max(0.0, crash.at - zero), "recovery_s": crash.seconds}
         for crash in (one.run.hub.crashes if one.run.hub and one.summaries else ())
     ]
+
+
+def _fault_count(run: Run, island: int) -> int:
+    summary = run.islands[island].summary
+    forgotten = summary.fault_count - len(summary.faults)
+    return forgotten + sum(not _is_final_stop(fault) for fault in faults_of(run, island))
 
 
 def _is_final_stop(fault: Fault) -> bool:
