@@ -25,6 +25,7 @@ from torchtitan_diloco.data.reading.checks import (
 from torchtitan_diloco.errors import Finding, UserError, unwritable
 from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
 from torchtitan_diloco.net.reachability import missing_rendezvous
+from torchtitan_diloco.observe.chain_record import record_chain
 from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.observe.summary.stored import by_island
@@ -270,6 +271,11 @@ def start(job: Job, script: str, gap_script: str, options: Submit) -> None:
         chain.keep(jobs)
     else:
         chain.match(options.chain, extend=options.add)
+        jobs = chain.jobs()
+        pending = sum(each.state == "PENDING" for each in jobs)
+        running = sum(each.is_running for each in jobs)
+        if pending or running:  # a record without jobs means a cancellation
+            record_chain(chain.folder, pending=pending, running=running, limits=job.config.alerts)
         match_gap_job(job, gap_script, chain.folder / "logs", say, warn)
         if runs_at_island(job.config):
             choose_publish_options(job, chain.folder / "logs", warn)
@@ -326,6 +332,8 @@ def of_island(
         show(island, folder, jobs)
         return
     is_drain = isinstance(command, Drain)
+    if not is_drain:
+        record_chain(folder, pending=0, running=0)  # first, so that a job's last report has it
     running, waiting = stop_island(run, island, jobs, partial(drain, folder) if is_drain else client.cancel)
     ended = "signalled to drain" if is_drain else "cancelled"
     print(f"island {island}: {running} running {ended}, {waiting} waiting cancelled")

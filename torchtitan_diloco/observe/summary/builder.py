@@ -9,7 +9,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
-from torchtitan_diloco.observe.events import MILESTONE_COMMAND, NOT_JOINED, describe_wait
+from torchtitan_diloco.observe.events import ALL_REJECTED, MILESTONE_COMMAND, NOT_JOINED, describe_wait
 from torchtitan_diloco.observe.scores import mixture_loss
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.delay import DelayMeter
@@ -449,7 +449,7 @@ class SummaryBuilder(Struct):
             summary.resumed_t = t
         summary.totals.starts += 1
         # A hub that can be reached again must not send an alert about the previous job.
-        kept = () if transport_traits(event.transport).uses_hub else (NOT_JOINED,)
+        kept = [ALL_REJECTED] if transport_traits(event.transport).uses_hub else [ALL_REJECTED, NOT_JOINED]
         summary.alerts = {kind: text for kind, text in summary.alerts.items() if kind in kept}
         summary.hub_alerts = {}
         summary.guard_state = "healthy"
@@ -474,6 +474,7 @@ class SummaryBuilder(Struct):
 
     def _join(self, event: records.Join, t: float) -> None:
         self.summary.alerts.pop(NOT_JOINED, None)
+        self.summary.alerts.pop(ALL_REJECTED, None)  # the job raises it again if the run has not changed
         self._book("startup", 0.0, t)
         self._go_back(event.step)
         self.summary.totals.step = event.step

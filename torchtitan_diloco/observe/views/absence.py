@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from torchtitan_diloco.observe.events import NO_DATA, NOT_JOINED
+from torchtitan_diloco.observe.events import ALL_REJECTED, NO_DATA, NOT_JOINED
 from torchtitan_diloco.observe.summary.model import FRESH_S, Fault, Run
 from torchtitan_diloco.observe.summary.watch import Activity, Facts, Watch, judge
 from torchtitan_diloco.observe.views.states import running, state_of
@@ -14,7 +14,7 @@ ACTIVITIES: dict[str, Activity] = {
     "stopped": "stopped", "down": "crashed", "silent": "crashed",
 }  # fmt: skip
 """By the state of an island that is not running."""
-WHY_AWAY = (NOT_JOINED, NO_DATA)
+WHY_AWAY = (NOT_JOINED, NO_DATA, ALL_REJECTED)
 """The kinds of alert that say why an island has stopped. They last as long as its absence, and its job may requeue itself."""
 
 

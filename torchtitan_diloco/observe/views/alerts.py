@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
-from torchtitan_diloco.observe.events import MILESTONE_COMMAND, NO_DATA, NOT_JOINED
+from torchtitan_diloco.observe.events import ALL_REJECTED, MILESTONE_COMMAND, NO_DATA, NOT_JOINED
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
 from torchtitan_diloco.observe.views.absence import WHY_AWAY, has_died, judge_island
 from torchtitan_diloco.observe.views.completion import has_ended
@@ -23,7 +23,7 @@ from torchtitan_diloco.observe.views.tokens import accounts_of, large_losses
 from torchtitan_diloco.units import duration
 
 KINDS = (
-    "diverged", "held_out", "different_models", "outlier", "lost_work", "no_merge", "optimizer", "failed",
+    "diverged", "held_out", "different_models", ALL_REJECTED, "outlier", "lost_work", "no_merge", "optimizer", "failed",
     "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "load_step",
     "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend", "unmerged", "site_gone", "hub_reset",
     NOT_JOINED, "fork", "probation", "site_behind", "stale", "thread", "milestone_command", "share", NO_DATA,
