@@ -6,11 +6,14 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.outer.lineage import State, is_ancestor
 
 PROGRESS = "command.json"
 SKIPPED = "command.skipped"
 """The steps of the milestones that were pruned while they waited, and that no alert has named yet."""
+ELSEWHERE = "command.elsewhere.json"
+"""At an island that does not run the command, a ``Progress`` of the milestones that the one that does has too."""
 
 
 class Progress(msgspec.Struct):
@@ -34,6 +37,12 @@ class Progress(msgspec.Struct):
             if each > step or (state and outer and not _precedes(state, outer))
         )
 
+    def succeed(self, step: int, outer: State | None) -> None:
+        """Record that the command for a milestone has dealt with the ``discarded_steps``."""
+        for each in self.discarded_steps(step, outer):
+            del self.begun[each]
+        self.begun.setdefault(step, ancestry(outer))
+
 
 def ancestry(outer: State | None) -> dict[str, Any] | None:
     """Reduce an outer state's description to what shows later whether the run has kept it."""
@@ -49,10 +58,18 @@ def _precedes(earlier: State, later: State) -> bool:
     return len(earlier["fragments"]) != len(later["fragments"]) or is_ancestor(earlier, later)
 
 
-def progress_in(folder: Path) -> Progress | None:
+def progress_in(folder: Path, name: str = PROGRESS) -> Progress | None:
     with suppress(OSError, ValueError):
-        return msgspec.json.decode((folder / PROGRESS).read_bytes(), type=Progress)
+        return msgspec.json.decode((folder / name).read_bytes(), type=Progress)
     return None
+
+
+def note_elsewhere(folder: Path, step: int, outer: State) -> None:
+    """Record that another island runs the command for a milestone, so that `publish` here can name it if it is discarded."""
+    progress = progress_in(folder, ELSEWHERE) or Progress()
+    progress.succeed(step, outer)
+    with suppress(OSError):
+        write_whole(folder / ELSEWHERE, [msgspec.json.encode(progress)])
 
 
 def failure_in(folder: Path) -> str:

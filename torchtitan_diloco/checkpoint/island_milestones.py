@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.command_progress import ancestry
+from torchtitan_diloco.checkpoint.command_progress import ancestry, note_elsewhere
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, CommitMarker, complete_checkpoints, hashed
 from torchtitan_diloco.checkpoint.milestone_command import ALERT
 from torchtitan_diloco.checkpoint.milestones import (
@@ -109,7 +109,7 @@ class IslandMilestones:
             self._trace.alert("milestone", f"the milestone of step {step} is not saved: {why}")
             return
         if written is not None or is_final:  # a job after the run's end has cleared the previous job's alert
-            self._watch_publisher(step, description.get("outer"))
+            self._watch_publisher(step, description)
         if written is not None:
             self._trace.event("milestone", step=marker.step, path=str(written.path), bytes=written.nbytes)
             if self._failed:
@@ -125,11 +125,17 @@ class IslandMilestones:
             if one.step == step and not is_same:
                 move_aside([one.path])
 
-    def _watch_publisher(self, step: int, outer: Mapping[str, Any] | None) -> None:
+    def _watch_publisher(self, step: int, description: Mapping[str, Any]) -> None:
         """Raise an alert while the run makes milestones without the island that runs the command."""
-        if self._publisher is None or outer is None:
+        if self._publisher is None or (outer := description.get("outer")) is None:
             return
-        is_absent = str(self._publisher) not in outer["members"]
+        # Before release 1.0, only the outer state had the members, and only if they took turns on the shards.
+        recipients = description["own"].get("recipients", [int(island) for island in outer["members"]])
+        if recipients is None:  # the island from which this one has loaded the state knows
+            return
+        is_absent = self._publisher not in recipients
+        if not is_absent:
+            note_elsewhere(self._writer.folder, step, outer)
         if is_absent or self._lacks_publisher:
             fields: dict[str, Any] = {"absent_publisher": self._publisher} if is_absent else {}
             text = (

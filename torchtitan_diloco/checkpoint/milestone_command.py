@@ -8,16 +8,16 @@ import fcntl
 import logging
 import os
 import signal
-import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from datetime import datetime
 from pathlib import Path
 
 import msgspec
 
 from torchtitan_diloco.checkpoint.command_environment import login_variables, without_gpus
 from torchtitan_diloco.checkpoint.command_progress import (
+    ELSEWHERE,
     PROGRESS,
     Progress,
     ancestry,
@@ -29,7 +29,7 @@ from torchtitan_diloco.config.schema.milestones import MilestonesConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.events import MILESTONE_COMMAND
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.runtime import report_only, start_thread, threading, time
 from torchtitan_diloco.user_command import CommandResult, program_of, run_command
 
 logger = logging.getLogger(__name__)
@@ -63,6 +63,10 @@ class Publisher:
         """Return whether ``usable`` can be trusted while the run goes on."""
         return True
 
+    def lacks_final_model(self) -> bool:
+        """Return whether the run has ended elsewhere. No milestone here may then be published after its final model."""
+        return False
+
     def usable(self) -> list[Milestone]:
         """List the milestones of the run's history, in the order in which they were written."""
         return sorted(milestones(self.folder), key=lambda one: one.time)
@@ -71,6 +75,8 @@ class Publisher:
         """Raise the alert, or end it with ""."""
 
     def waiting(self, progress: Progress) -> list[Milestone]:
+        if self.lacks_final_model():
+            return []
         return [one for one in self.usable() if one.time > progress.done]
 
 
@@ -79,7 +85,8 @@ def following(config: MilestonesConfig, publisher: Publisher, *, by_hand: bool =
     """Run the command, if there is one, for the new milestones. Leaving the context kills it, and reports what is left.
 
     Args:
-        by_hand: Also run it for the newest milestone if it has failed there, or has never run in this folder.
+        by_hand: Also run it for the newest milestone if it has failed there, has never run in this folder, or has
+            run for steps that are discarded since.
 
     Yields:
         ``MilestoneCommand.finish``.
@@ -99,12 +106,16 @@ class MilestoneCommand:
         self._publisher = publisher
         self._folder = publisher.folder
         self._environment = login_variables(os.environ)
-        times = [0.0, *(one.time for one in publisher.usable())]
+        usable = publisher.usable()
+        times = [0.0, *(one.time for one in usable)]
         stored = progress_in(self._folder)
         # The milestones from before the command was first set are not new.
         self._progress = stored or Progress(times[-1])
         self._stored = stored and msgspec.json.encode(stored)
-        if by_hand and (stored is None or stored.failure):
+        if stored is None and (elsewhere := progress_in(self._folder, ELSEWHERE)):
+            self._progress.begun = elsewhere.begun
+        has_discarded = bool(usable and self._progress.discarded_steps(usable[-1].step, usable[-1].outer))
+        if by_hand and (stored is None or stored.failure or has_discarded):
             self._progress.done = min(self._progress.done, times[-2:][0])
         self._reported = ""
         self._pid: int | None = None
@@ -126,6 +137,9 @@ class MilestoneCommand:
         self._kill()
         self._thread.join(POLL_S)  # it records that a milestone of the last moment is still new
         with suppress(OSError):
+            if self._publisher.lacks_final_model():  # so that no job is submitted for the milestones here
+                self._progress.done = max([self._progress.done, *(m.time for m in milestones(self._folder))])
+                self._save()
             steps = ", ".join(str(one.step) for one in self._publisher.waiting(self._progress))
             left = steps and (
                 f"{SETTING} has yet to run to its end for step {steps}; the next start repeats it, and so does "
@@ -187,9 +201,8 @@ class MilestoneCommand:
                 return
             if code not in _SIGNALLED:
                 break
-        for step in () if problem else discarded:
-            progress.begun.pop(step, None)
-        progress.begun.setdefault(milestone.step, ancestry(milestone.outer))
+        if not problem:
+            progress.succeed(milestone.step, milestone.outer)
         progress.done = milestone.time
         progress.failure = self._describe(milestone.step, problem)
         self._save()
@@ -232,7 +245,7 @@ class MilestoneCommand:
                 if self._publisher.hides_gpus
                 else nullcontext(variables) as environment,
             ):
-                log.write(f"---- step {milestone.step}, {time.strftime('%F %T')}\n".encode())
+                log.write(f"---- step {milestone.step}, {datetime.now():%F %T}\n".encode())
                 result = run_command(
                     self._config.command, environment, timeout, output=log, on_start=self._started
                 )

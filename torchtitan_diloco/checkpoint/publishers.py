@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
+from torchtitan_diloco.checkpoint.command_progress import Progress, progress_in
 from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints
 from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
 from torchtitan_diloco.checkpoint.milestone_command import ALERT, SETTING, Publisher
@@ -13,6 +14,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks, run_folder_of
+from torchtitan_diloco.observe.run_news import read_news
 from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
 from torchtitan_diloco.outer.rollback import is_discarded, rollbacks_of
 
@@ -65,6 +67,16 @@ class IslandPublisher(Publisher):
         """Wait for this job's first checkpoint, since another site may have rolled back or overtaken the run."""
         return self._latest_save() != self._resumed
 
+    def lacks_final_model(self) -> bool:
+        if read_news(self._island).has_missed_end:
+            return True
+        # An island that has only found the run finished gives a reason. So does one that has saved only its final model.
+        state = read_state(self._island)
+        if state is None or state.state != "done" or not state.reason:
+            return False
+        newest = next((marker for _, marker in complete_checkpoints(self._checkpoints)), None)
+        return newest is None or newest.is_resumable
+
     def usable(self) -> list[Milestone]:
         newest = newest_state(self._checkpoints)
         known = KnownHistory.of(self._island, newest)
@@ -75,17 +87,24 @@ class IslandPublisher(Publisher):
             if not (one.outer and (known.has_lost(one.outer) or is_discarded(one.outer, rollbacks, one.step)))
         ]
 
+    def describe_lack(self) -> str:
+        """Say what the user has to do if this island ``lacks_final_model``."""
+        text = (
+            f"{SETTING} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
+            "a site that has it"
+        )
+        rollbacks = requested_rollbacks(run_folder_of(self._island))
+        begun = (progress_in(self.folder) or Progress()).begun
+        steps = [str(step) for step, state in begun.items() if state and is_discarded(state, rollbacks, step)]
+        if steps:
+            text += f". It has run here for step {', '.join(steps)}, which a rollback has discarded; remove those results"
+        return text
+
     def report(self, alert: str) -> None:
         if (state := read_state(self._island)) is None:
             return
-        # An island that has only found the run finished gives a reason. So does one that has saved only its final model.
-        newest = next((marker for _, marker in complete_checkpoints(self._checkpoints)), None)
-        if state.state == "done" and state.reason and (newest is None or newest.is_resumable):
-            lacking = (
-                f"{SETTING} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
-                "a site that has it"
-            )
-            alert = "; ".join(filter(None, [lacking, alert]))
+        if self.lacks_final_model():
+            alert = "; ".join(filter(None, [self.describe_lack(), alert]))
         with suppress(OSError), closing(Trace(self._island, self._id, state.incarnation)) as trace:
             trace.step = state.step
             trace.alert(ALERT, alert)

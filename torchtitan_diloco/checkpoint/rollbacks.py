@@ -16,17 +16,25 @@ from secrets import token_hex
 from typing import Any
 
 from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, UNFINISHED, complete_checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import (
+    DESCRIPTION,
+    UNFINISHED,
+    complete_checkpoints,
+    incomplete,
+)
 from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
 from torchtitan_diloco.durable import sync, write_whole
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.requests import note_offered
 from torchtitan_diloco.observe.rollback_requests import (
     FOLDER,
     requested_generation,
     requested_rollbacks,
 )
-from torchtitan_diloco.outer.lineage import fork_between
+from torchtitan_diloco.outer.description import agreed_in
+from torchtitan_diloco.outer.lineage import fork_between, tokens_of
 from torchtitan_diloco.outer.rollback import Rollback, generation_of, is_discarded, rollbacks_of, rolled_back
+from torchtitan_diloco.outer.settings_in_effect import requests_of
 
 DISCARDED = milestones.DISCARDED
 """Subfolder, beside the checkpoints, for those that a rollback or a lost fork has discarded. Only a full disk prunes it."""
@@ -141,6 +149,20 @@ def write_request(run: Path, target: Snapshot, description: Mapping[str, Any]) -
     return path
 
 
+def note_adopted(run: Path, found: Iterable[Snapshot]) -> None:
+    """Record which requests the snapshots have adopted, so that a rollback undoes them. Releases before 1.0 have not."""
+    for one in found:
+        note_offered(run, requests_of(agreed_in(one.outer)).keys(), generation_of(one.outer))
+
+
+def fallbacks(island: Path, folder: Path) -> list[Snapshot]:
+    """List the checkpoints in ``folder`` and their milestones that an island could return to, the shortest history first."""
+    known = KnownHistory.of(island, newest_state(folder))
+    found = [*milestone_snapshots(folder / milestones.FOLDER), *reversed(snapshots(folder))]
+    usable = [one for one in found if not (known.has_lost(one.outer) or incomplete(one.path, one.files))]
+    return sorted(usable, key=lambda one: tokens_of(one.outer))
+
+
 def _move_aside(paths: Iterable[Path], generation: int) -> list[Path]:
     """Move checkpoints to ``discarded/<generation>/`` beside them, and return the new paths. Raises OSError."""
     moved = []
@@ -193,6 +215,7 @@ def request_for_load_step(run: Path, folder: Path, step: int) -> bool:
     ):
         return True  # by another island, or an interrupted start
     known = [each for one in (*found, *filter(None, [request])) for each in one.rollbacks]
+    note_adopted(run, found)
     write_request(run, target, rolled_back(target.outer, target.step, known))
     return True
 

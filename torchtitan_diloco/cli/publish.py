@@ -13,6 +13,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
 from torchtitan_diloco.launcher.signals import stop_requests
+from torchtitan_diloco.net.rollbacks import ask_lighthouse
 from torchtitan_diloco.user_command import require_program
 
 
@@ -20,9 +21,10 @@ from torchtitan_diloco.user_command import require_program
 class PublishOptions:
     """Run milestones.command on this machine for the milestones that still need it, and wait for it.
 
-    These are the milestones whose command was interrupted or has yet to start, and the newest one if its command has failed
-    or has never run at this site. Use it on the hub's host, or with a Lighthouse at any site. The exit code is 1 if the last
-    command fails, and 75 after a signal. Any setting of FILE can be overridden with --section.key value.
+    These are the milestones whose command was interrupted or has yet to start, and the newest one if its command has failed,
+    has never run at this site, or has yet to learn of a rollback. Use it on the hub's host, or with a Lighthouse at any site
+    that has the newest model. The exit code is 1 if the last command fails, and 75 after a signal. Any setting of FILE
+    can be overridden with --section.key value.
     """
 
     file: RunFile
@@ -47,7 +49,11 @@ def main(argv: Sequence[str]) -> int:
         own = load_config(options.file, [*overrides, f"--island.id={island}"], needs_plugins=False)
         config = own.one_island().config
         require_expanded(config, [DUMP_FOLDER, "checkpoint.folder"])
-        publisher = IslandPublisher(config, island_folder(config), lambda: stop.count)
+        folder = island_folder(config)
+        ask_lighthouse(config, island, folder, folder / config.checkpoint.folder)
+        publisher = IslandPublisher(config, folder, lambda: stop.count)
+        if config.milestones.command and publisher.lacks_final_model():
+            raise UserError(f"--island {island}: {publisher.describe_lack()}")
     if not config.milestones.command:
         raise UserError(f"{SETTING}: is not set in {options.file}; set it, or give --{SETTING}")
     require_program(SETTING, config.milestones.command)

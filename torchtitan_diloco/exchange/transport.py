@@ -216,7 +216,7 @@ class Hello:
         lost_checkpoints: If the island's checkpoints are gone, the error to raise rather than supply the run's state.
         restored_standing: The ``OuterState.standing`` of the checkpoint that this job has loaded, or 0.
         is_rejoining: The island has trained in this process, so only Resumable may end its wait for the run.
-        weights_at, tokens_ahead, defaults: See ``Setup``.
+        checkpoints, weights_at, tokens_ahead, defaults: See ``Setup``.
     """
 
     island: int
@@ -240,6 +240,7 @@ class Hello:
     tokens_ahead: Callable[[], int] = int
     defaults: RunDefaults = field(default_factory=RunDefaults)
     is_rejoining: bool = False
+    checkpoints: Path | None = None
 
     @property
     def member(self) -> Member:

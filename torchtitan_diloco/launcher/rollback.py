@@ -1,6 +1,5 @@
 """Roll a run back from a run folder: find the snapshots of its islands, and leave a request for them."""
 
-import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from torchtitan_diloco.checkpoint.rollbacks import (
     milestone_snapshots,
     newest_request,
     newest_state,
+    note_adopted,
     snapshots,
     write_request,
 )
@@ -26,11 +26,15 @@ from torchtitan_diloco.data.auditing.leased import committed_positions
 from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.launcher.folder import CONFIG, HUB_STATE
-from torchtitan_diloco.net.rollbacks import CANNOT_SKIP, History, RollbackRequest, Target
+from torchtitan_diloco.net.rollbacks import CANNOT_SKIP, History, RollbackRequest, Target, ask_lighthouse
+from torchtitan_diloco.observe.requests import withdraw_undone
+from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.stored import island_folders
+from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.leases import run_positions
-from torchtitan_diloco.outer.rollback import Rollback, rolled_back, to_json, unsupported
+from torchtitan_diloco.outer.rollback import Rollback, rollbacks_of, rolled_back, since, to_json, unsupported
+from torchtitan_diloco.runtime import time
 
 
 class LocalRollback:
@@ -57,12 +61,19 @@ class LocalRollback:
             raise UserError(unsupported(method))
         self._found = list(self._snapshots(config))
         self._request = newest_request(self._run)
+        if config is not None:
+            for number, folder in self._islands.items():
+                own = for_island(config, number) if config.islands else config
+                ask_lighthouse(own, number, folder, _checkpoint_folder(folder, number, config))
         known = (
             each for one in (*(one for one, _ in self._found), self._request) if one for each in one.rollbacks
         )
         self._rollbacks: tuple[Rollback, ...] = tuple(
             each for _, each in sorted({each.generation: each for each in known}.items())
         )
+        # Those of other sites, of which this folder has no state.
+        generation = self._rollbacks[-1].generation if self._rollbacks else 0
+        self._heard = since(requested_rollbacks(self._run), generation)
 
     def _snapshots(self, config: RunConfig | None) -> Iterator[tuple[Snapshot, str]]:
         """Yield each snapshot with a description, except those of lost forks.
@@ -83,7 +94,8 @@ class LocalRollback:
                 yield one, f"{kind} of {owner}"
 
     def _surviving(self) -> list[tuple[Snapshot, str]]:
-        return [(one, kind) for one, kind in self._found if not one.is_discarded_by(self._rollbacks)]
+        rollbacks = (*self._rollbacks, *self._heard)
+        return [(one, kind) for one, kind in self._found if not one.is_discarded_by(rollbacks)]
 
     def history(self) -> History:
         found = [
@@ -94,7 +106,7 @@ class LocalRollback:
             f"{self._run} holds no usable checkpoint or milestone; give another site's run folder, the hub's URL, or "
             "the run's TOML file if checkpoint.folder lies elsewhere"
         )
-        return History.of(found, self._rollbacks, remedy)
+        return History.of(found, (*self._rollbacks, *self._heard), remedy)
 
     def roll_back(self, request: RollbackRequest) -> None:
         """Publish the request, with the first intact snapshot of the step."""
@@ -106,11 +118,15 @@ class LocalRollback:
             if why := broken(target.path, target.files, target.files):
                 damage.append(f"{target.path} ({why})")
                 continue
-            description = rolled_back(target.outer, target.step, self._rollbacks, time.time(), ends)
+            now = max([time.time(), *(each.generation + 1 for each in self._heard)])
+            description = rolled_back(target.outer, target.step, self._rollbacks, now, ends)
+            note_adopted(self._run, (one for one, _ in self._found))
             try:
                 write_request(self._run, target, description)
             except OSError as error:
                 raise unwritable(self._run, error) from None
+            for folder in self._islands.values():  # at once, so that no command shows them as pending
+                withdraw_undone(folder, rollbacks_of(description), agreed_in(description))
             return
         raise UserError(f"--step {request.step}: damaged: {', '.join(damage)}; choose another step")
 

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_diloco.net.run_marks import Mark
+from torchtitan_diloco.observe.run_news import News
 from torchtitan_diloco.outer.budget import Budgets
+from torchtitan_diloco.outer.rollback import Rollback, is_undone, since, united, unpack
 
 
 def marks_of_run(marks: Sequence[Mark], began: int) -> list[Mark]:
@@ -56,7 +58,10 @@ def override_since(marks: Sequence[Mark], is_new: bool) -> int:
 def standing_end(marks: Sequence[Mark]) -> Mark | None:
     """Return the mark of the run's end, unless the final model is lost, or an island has rolled back or trained on since."""
     held = _still_held(marks)
-    ends = [end for end in reversed(held) if end.ended and not any(_reopens(mark, end) for mark in held)]
+    # A rollback counts even if its history is lost.
+    generation = max((mark.generation for mark in marks if mark.since), default=0)
+    ends = [end for end in reversed(held) if end.ended and end.generation >= generation]
+    ends = [end for end in ends if not any(_reopens(mark, end) for mark in held)]
     return max(ends, key=lambda end: (end.generation, end.length, end.standing), default=None)
 
 
@@ -70,7 +75,7 @@ def _reopens(mark: Mark, end: Mark) -> bool:
     has_gone_on = mark.standing != end.standing or mark.length > end.length
     # A job with a higher budget may have begun before the others finished.
     has_passed = mark.length > end.length and mark.standing > end.standing
-    is_later = mark.generation > end.generation or has_passed or (mark.since > end.ended and has_gone_on)
+    is_later = has_passed or (mark.since > end.ended and has_gone_on)
     return bool(mark.since) and is_later
 
 
@@ -81,16 +86,34 @@ def finished_islands(marks: Sequence[Mark]) -> list[int]:
     return sorted({mark.island for mark in ends if end and mark.standing == end.standing})
 
 
-def requests_at(marks: Sequence[Mark], generation: int) -> dict[str, dict[str, Any]]:
+def rollbacks_in(marks: Sequence[Mark]) -> tuple[Rollback, ...]:
+    """Return the run's rollbacks, oldest first, also those of islands that have lost their model since."""
+    return united(*(mark.rollbacks for mark in marks))
+
+
+def with_news(known: News, marks: Sequence[Mark], island: int, began: int, standing: int) -> News:
+    """Add what the marks tell an island whose model has this ``Origin.began`` and this standing."""
+    # A run without an identity must not take a later run's rollbacks for its own.
+    marks = [mark for mark in marks if mark.began == began or mark.is_empty]
+    missed = since(rollbacks_in(marks), unpack(standing)[0])
+    end = standing_end(marks)
+    has_missed_end = end is not None and end.standing > standing and island not in finished_islands(marks)
+    return News(united(known.rollbacks, missed), has_missed_end if marks else known.has_missed_end)
+
+
+def requests_at(
+    marks: Sequence[Mark], generation: int, rollbacks: Sequence[Rollback] = ()
+) -> dict[str, dict[str, Any]]:
     """Return the amendments that any history since a generation has adopted, by id and in the order of their requests.
 
-    Those of earlier generations do not count, because a rollback undoes amendments on purpose.
+    Those of earlier generations do not count, because a rollback undoes amendments on purpose, unless they were
+    requested after the ``rollbacks``.
     """
     found = {
         name: request
         for mark in marks
-        if mark.generation >= generation
         for name, request in mark.amendments.items()
+        if mark.generation >= generation or (rollbacks and not is_undone(name, mark.generation, rollbacks))
     }
     return dict(sorted(found.items()))
 

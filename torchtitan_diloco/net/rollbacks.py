@@ -1,20 +1,33 @@
-"""The messages of `torchtitan-diloco rollback`, and its client for a hub."""
+"""The messages of `torchtitan-diloco rollback`, its client for a hub, and how commands learn of it from a Lighthouse."""
 
+import logging
 from collections import Counter
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import httpx
 import msgspec
 
 from torchtitan_diloco.checkpoint.commit_marker import Files
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.checkpoint.rollbacks import newest_state
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.net.mark_queries import with_news
+from torchtitan_diloco.net.reachability import moved_address, needs_lighthouse
 from torchtitan_diloco.net.reports import RemoteRun
+from torchtitan_diloco.net.run_marks import marks_of_run, replica_ids
+from torchtitan_diloco.observe.run_news import read_news, store_news
 from torchtitan_diloco.outer.budget import merged_tokens
-from torchtitan_diloco.outer.rollback import Rollback
+from torchtitan_diloco.outer.lineage import tokens_of
+from torchtitan_diloco.outer.origin import UNKNOWN, origin_of
+from torchtitan_diloco.outer.rollback import Rollback, generation_of, standing
 from torchtitan_diloco.outer.schema import Natural
 
+logger = logging.getLogger(__name__)
+
 ROUTE = "/rollback"
+ASK_S = 5.0
 CANNOT_SKIP = (
     "--skip-data: the run has recorded no data positions, as before release 1.0 without [[data.sources]]; to skip the data "
     "anyway, roll back without this option while the islands train, because their loaders then keep their positions"
@@ -74,6 +87,22 @@ class History(msgspec.Struct, frozen=True):
         return cls(
             [one for one, why in found if not why], rollbacks, remedy, [pair for pair in found if pair[1]]
         )
+
+
+def ask_lighthouse(config: RunConfig, island: int, folder: Path, checkpoints: Path) -> None:
+    """Store in an island's folder what has happened to the run since its last job. Without an answer, the folder stands."""
+    if not needs_lighthouse(config) or (state := newest_state(checkpoints)) is None:
+        return
+    try:
+        address = moved_address(config) or config.lighthouse.address
+        replicas = replica_ids(address, ASK_S) if address else []
+    except (Resumable, UserError) as error:
+        logger.info("a rollback at another site would go unnoticed: %s", error)
+        return
+    marks = marks_of_run(replicas, config.job.name)
+    began = (origin_of(state) or UNKNOWN).began
+    held = standing(generation_of(state), tokens_of(state))
+    store_news(folder, with_news(read_news(folder), marks, island, began, held))
 
 
 class RemoteRollback(RemoteRun):

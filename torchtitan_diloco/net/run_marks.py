@@ -19,7 +19,7 @@ from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.net.http_client import direct_client
 from torchtitan_diloco.outer.budget import Budgets
 from torchtitan_diloco.outer.origin import Takeover, is_replaced
-from torchtitan_diloco.outer.rollback import unpack
+from torchtitan_diloco.outer.rollback import Rollback, unpack
 
 TIMEOUT_S = 30.0
 _MARK = re.compile(r"mark_([0-9a-f]{16})_([\w=-]+)")
@@ -46,6 +46,8 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         is_ending: Whether its history has spent the token budget, so that no other can pass it any more.
         tag: The ``RunKey.tag`` of its token; "" up to release 0.9.0.
         has_no_data: Whether its loader has ended, so that it trains no more.
+        rollbacks: The ``Rollback.brief`` of those that it has followed or heard of. They outlast the island's model.
+        fallback: If it waits with a discarded model, the committed tokens of its longest snapshot that survives.
     """
 
     island: int
@@ -67,6 +69,8 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     is_ending: bool = False
     tag: str = ""
     has_no_data: bool = False
+    rollbacks: tuple[Rollback, ...] = ()
+    fallback: int | None = None
 
     @property
     def is_empty(self) -> bool:

@@ -1,11 +1,13 @@
 """Amendment requests: one line each in an island's ``amendments.jsonl``.
 
-A later line withdraws a request that was reported to the user as failed.
+A later line withdraws a request that was reported to the user as failed, or that a rollback has undone. Another kind of
+line records the generation whose history was offered a request. Whichever checkpoint the island loads, that tells a request
+which a rollback undoes from one which still waits for its first slot.
 """
 
 import json
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,7 @@ from torchtitan_diloco.durable import Lines, sync
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.budget import Budgets, budgets_of
+from torchtitan_diloco.outer.rollback import Rollback, is_undone
 from torchtitan_diloco.outer.settings_in_effect import Request, still_wanted, without_overruled
 
 logger = logging.getLogger(__name__)
@@ -32,6 +35,7 @@ def ask_again(
     requests: Mapping[str, Request],
     agreed: Sequence[Amendment],
     histories: Sequence[Budgets] = (),
+    generation: int = 0,
 ) -> None:
     """Pass on the ``requests`` that another history has adopted, so that the one with the ``agreed`` amendments does too.
 
@@ -40,6 +44,7 @@ def ask_again(
     Args:
         histories: The budgets of the histories that have adopted the requests. A budget that a file has raised since is
             left out, and is withdrawn if it was requested at this island.
+        generation: That of all these histories.
     """
     if island_folder is None:
         return
@@ -55,6 +60,36 @@ def ask_again(
                 ask(island_folder, name, wanted)
             except OSError as error:
                 logger.warning("%s", unwritable(island_folder / FILE, error))
+    note_offered(island_folder.parent, requests.keys(), generation)
+
+
+def note_offered(run_folder: Path, names: Collection[str], generation: int) -> None:
+    """Record that a history of ``generation`` may have adopted some requests, for all islands in ``run_folder``."""
+    for file in run_folder.glob(f"island-*/{FILE}") if names else ():
+        offered = _offers(file.parent)
+        news = [name for name in asked(file.parent) if name in names and offered.get(name, -1) < generation]
+        try:
+            for name in news:
+                with Lines(file) as lines:
+                    lines.write(json.dumps({"id": name, "offered": generation}) + "\n")
+                sync(file)
+        except OSError as error:
+            logger.warning("%s", unwritable(file, error))
+
+
+def withdraw_undone(
+    island_folder: Path, rollbacks: Sequence[Rollback], surviving: Iterable[Amendment]
+) -> set[str]:
+    """Withdraw the requests that the rollbacks undo, and return their ids. The run would otherwise adopt them again."""
+    offered = _offers(island_folder)
+    absent = (asked(island_folder).keys() & offered.keys()) - {each.id for each in surviving}
+    undone = {name for name in absent if is_undone(name, offered[name], rollbacks)}
+    try:
+        for name in sorted(undone):
+            take_back(island_folder.parent, name)
+    except OSError as error:
+        logger.warning("%s", unwritable(island_folder / FILE, error))
+    return undone
 
 
 def _withdraw_overruled(island_folder: Path, adopted: set[str], histories: Sequence[Budgets]) -> None:
@@ -86,14 +121,28 @@ def asked(island_folder: Path) -> dict[str, dict[str, Any]]:
 
 
 def _entries(island_folder: Path) -> Iterator[tuple[str, dict[str, Any] | None]]:
-    """Yield each line's id and changes, or None for a withdrawal. Truncated lines are skipped."""
+    """Yield each request's id and changes, or None for a withdrawal."""
+    for name, line in _lines(island_folder):
+        if line.get("taken_back"):
+            yield name, None
+        elif isinstance(line.get("changes"), dict):
+            yield name, line["changes"]
+
+
+def _offers(island_folder: Path) -> dict[str, int]:
+    """Return the latest generation that ``note_offered`` has recorded, by id."""
+    return {name: line["offered"] for name, line in _lines(island_folder) if type(line.get("offered")) is int}
+
+
+def _lines(island_folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each line with its id. Truncated lines are skipped."""
     try:
         lines = (island_folder / FILE).read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:  # missing file or transient error
         return
     for line in lines:
         try:
-            request = json.loads(line)
-            yield str(request["id"]), None if request.get("taken_back") else dict(request["changes"])
-        except (ValueError, KeyError, TypeError, AttributeError):
+            content = json.loads(line)
+            yield str(content["id"]), content
+        except (ValueError, KeyError, TypeError):
             continue

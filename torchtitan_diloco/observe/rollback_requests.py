@@ -6,8 +6,9 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+from torchtitan_diloco.observe.run_news import read_news
 from torchtitan_diloco.observe.summary.island_log import IslandLog
-from torchtitan_diloco.outer.rollback import Rollback, rollbacks_of
+from torchtitan_diloco.outer.rollback import Rollback, rollbacks_of, since, united
 
 FOLDER = "rollbacks"
 DESCRIPTION = "outer.json"
@@ -27,6 +28,13 @@ def requested_generation(run: Path) -> int:
 
 
 def requested_rollbacks(run: Path) -> tuple[Rollback, ...]:
+    """Return the rollbacks that are requested in a run folder, or at another site as far as its islands have heard."""
+    own = _of_newest_request(run)
+    heard = united(*(read_news(island).rollbacks for island in (run, *run.glob("island-*"))))
+    return (*own, *since(heard, own[-1].generation if own else 0))
+
+
+def _of_newest_request(run: Path) -> tuple[Rollback, ...]:
     """Return the rollbacks of the newest request; none if it is damaged, which an island reports when it joins."""
     try:
         path = run / FOLDER / str(requested_generation(run)) / DESCRIPTION

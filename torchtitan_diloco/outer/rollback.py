@@ -5,7 +5,7 @@ history never wins again, however many tokens it has. Commands use this module, 
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -21,7 +21,7 @@ State = Mapping[str, Any]
 """The result of ``OuterState.describe``."""
 
 
-class Rollback(msgspec.Struct, frozen=True):
+class Rollback(msgspec.Struct, frozen=True, omit_defaults=True):
     """A return to an earlier outer state.
 
     Attributes:
@@ -29,6 +29,8 @@ class Rollback(msgspec.Struct, frozen=True):
         step: Run progress of the checkpoint or milestone.
         slot, lineage, versions: Its next slot, combined lineage and fragment versions.
         positions: The stream positions that the run continues from.
+        asked_at: The epoch time of the `rollback` command; 0 for ``checkpoint.load_step``, and before release 1.0.
+        skips_data: Whether the positions are past the discarded samples.
     """
 
     generation: Natural
@@ -37,10 +39,20 @@ class Rollback(msgspec.Struct, frozen=True):
     lineage: str
     versions: tuple[Natural, ...]
     positions: dict[str, Natural]
+    asked_at: float = 0.0
+    skips_data: bool = False
 
     def discards(self, slot: int, step: int = 0) -> bool:
         """Return whether an earlier generation's state with this next slot, or at this run progress, is discarded."""
         return slot > self.slot or step > self.step
+
+    def precedes(self, request_id: str) -> bool:
+        """Return whether an amendment was requested after this rollback. Its id begins with that time."""
+        return bool(self.asked_at) and request_id > f"{self.asked_at:017.6f}"
+
+    def brief(self) -> "Rollback":
+        """Leave out what only an island that follows the rollback needs, and what grows with the corpus."""
+        return msgspec.structs.replace(self, lineage="", versions=(), positions={})
 
 
 def rollbacks_of(state: State) -> tuple[Rollback, ...]:
@@ -62,6 +74,20 @@ def since(rollbacks: Iterable[Rollback], generation: int) -> tuple[Rollback, ...
     return tuple(each for each in rollbacks if each.generation > generation)
 
 
+def united(*lists: Iterable[Rollback]) -> tuple[Rollback, ...]:
+    """Return the ``Rollback.brief`` of each of several sources' rollbacks once, oldest first."""
+    found = {(each.generation, each.slot, each.step): each.brief() for known in lists for each in known}
+    return tuple(found[key] for key in sorted(found))
+
+
+def is_undone(request_id: str, generation: int, rollbacks: Iterable[Rollback]) -> bool:
+    """Return whether the rollbacks undo a request that their target lacks, and that a history of ``generation`` had.
+
+    A request that was made after a rollback stands, even if the discarded history was the first to see it.
+    """
+    return any(not each.precedes(request_id) for each in since(rollbacks, generation))
+
+
 def is_discarded(state: State, rollbacks: Iterable[Rollback], step: int = 0) -> bool:
     """Return whether the rollbacks discard a state, or a checkpoint of it at run progress ``step``."""
     return any(each.discards(state["slot"], step) for each in since(rollbacks, generation_of(state)))
@@ -74,7 +100,7 @@ def combined_lineage(lineages: Iterable[str]) -> str:
 
 
 def rolled_back(
-    target: State, step: int, known: Iterable[Rollback], now: float = 0.0, skip_to: Iterable[Mapping[str, int]] = ()
+    target: State, step: int, known: Iterable[Rollback], now: float = 0.0, skip_to: Sequence[Mapping[str, int]] = ()
 ) -> dict[str, Any]:  # fmt: skip
     """Describe the state in which a run continues from ``target``, a snapshot at run progress ``step``.
 
@@ -97,9 +123,25 @@ def rolled_back(
         lineage=combined_lineage(entry["lineage"] for entry in entries),
         versions=tuple(entry["version"] for entry in entries),
         positions=positions,
+        asked_at=now,
+        skips_data=bool(skip_to),
     )
     rollbacks = to_json([*(earlier[generation] for generation in sorted(earlier)), rollback])
     return {**target, "format": FORMAT, "positions": positions, "rollbacks": rollbacks}
+
+
+def repeated(
+    lost: Rollback, target: State, step: int, skip_to: Sequence[Mapping[str, int]]
+) -> dict[str, Any]:
+    """Like ``rolled_back``, in place of a rollback whose history is lost.
+
+    The generation stays that of ``lost``. The amendments of the lost history are therefore requested again, and if that
+    history does return, the one with more tokens wins.
+    """
+    description = rolled_back(target, step, (), lost.generation, skip_to)
+    *earlier, latest = rollbacks_of(description)
+    latest = msgspec.structs.replace(latest, asked_at=lost.asked_at)
+    return description | {"rollbacks": to_json([*earlier, latest])}
 
 
 def unsupported(method: str) -> str:

@@ -82,6 +82,7 @@ class Setup:
         losses: Lets the guard judge the island's progress by its loss.
         cooldown_start: With ``training.cooldown_tokens``, the merged tokens at which the learning rate begins to decay.
         lost_checkpoints: Returns the error to raise if the island's checkpoints are gone and its hub lacks the model too.
+        checkpoints: The folder of the island's checkpoints, if it saves any.
         site: The name of the island's cluster, for messages.
         starts_together: Whether one launcher starts all of the run's islands.
         request_checkpoint: Called on all ranks to save after the current step, whatever the interval.
@@ -133,6 +134,7 @@ class Setup:
     early_download: EarlyDownload | None = None
     batches: CountedBatches | None = None
     has_hub: bool = False
+    checkpoints: Path | None = None
 
     @property
     def judges_loss(self) -> bool:

@@ -144,6 +144,8 @@ class Entry:
 
         # The weights.
         loop.taken += bool(plan.changed)
+        if loop.session and plan.changed:
+            loop.session.recipients = None
         for index in plan.changed:
             if index in plan.rebased:
                 loop.take_over(sent[index])
@@ -196,7 +198,7 @@ class Entry:
         # The trainer sets the later checkpoints and milestones aside, and rewinds its metrics.
         setup.on_rollback(change.rollbacks, rewind.kept_step)
         # The requests for the undone amendments are withdrawn, or the run would adopt them again.
-        loop.live_config.roll_back(change.amendments)
+        loop.live_config.roll_back(change.amendments, change.rollbacks)
         loop.data.roll_back(rewind.missed)
         loop.failure_limit.record(failed=False, reason="")
         # The guards and the inner optimizer may carry the fault, unless their state dates from the target or earlier.

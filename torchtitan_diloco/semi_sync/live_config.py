@@ -2,16 +2,18 @@
 
 import contextlib
 import logging
+from collections.abc import Sequence
 from functools import reduce
 from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.observe.requests import asked, take_back
+from torchtitan_diloco.observe.requests import ask_again, asked, note_offered, take_back, withdraw_undone
 from torchtitan_diloco.outer.amendment_requests import changes_of
 from torchtitan_diloco.outer.amendments import LR_SCALE, WEIGHTS, Amendment, Changes, history
 from torchtitan_diloco.outer.budget import is_automatic
-from torchtitan_diloco.outer.settings_in_effect import repairs, settings_in_effect, still_wanted
+from torchtitan_diloco.outer.rollback import Rollback, is_undone
+from torchtitan_diloco.outer.settings_in_effect import repairs, requests_of, settings_in_effect, still_wanted
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
 logger = logging.getLogger(__name__)
@@ -30,6 +32,7 @@ class LiveConfig:
         self._trace = trace
         self._steps = steps
         self.agreed: tuple[Amendment, ...] = ()
+        self.generation = 0  # of the history that has them
         self._refused: set[str] = set()
         self._acknowledged: set[str] = set()  # adopted by any history that this job has followed
 
@@ -67,6 +70,7 @@ class LiveConfig:
                     take_back(self._trace.folder.parent, name)
                 logger.warning("amendment request rejected: %s", error)
                 self._trace.event("error", kind="amend", message=str(error), id=name)
+        note_offered(self._trace.folder.parent, found.keys(), self.generation)
         return found
 
     def _configured(self, key: str) -> Any:
@@ -88,16 +92,21 @@ class LiveConfig:
                     logger.info("from slot %d on %s = %s (was %s)", amendment.slot, key, after, before)
         self.restore(agreed)
 
-    def roll_back(self, agreed: tuple[Amendment, ...]) -> None:
-        """Withdraw the requests that only the discarded history has adopted. They would otherwise be adopted again."""
-        requested = {each.id for each in self.agreed if not is_automatic(each)}
+    def roll_back(self, agreed: tuple[Amendment, ...], rollbacks: Sequence[Rollback]) -> None:
+        """Withdraw the requests that the rollbacks undo. ``agreed`` has the amendments of the rolled-back run."""
+        left = self.generation
+        self.generation = rollbacks[-1].generation
+        if (folder := self._trace.folder) is None:
+            return
         surviving = {each.id for each in agreed}
-        for name in sorted(requested - surviving):
-            self._refused.add(name)
-            if self._trace.folder is not None:
-                logger.warning("the rollback undoes amendment %s", name)
-                with contextlib.suppress(OSError):
-                    take_back(self._trace.folder.parent, name)
+        lost = {name: request for name, request in requests_of(self.agreed).items() if name not in surviving}
+        note_offered(folder.parent, lost.keys(), left)  # releases before 1.0 have not recorded that
+        withdrawn = withdraw_undone(folder, rollbacks, agreed)
+        self._refused |= withdrawn
+        later = {name: request for name, request in lost.items() if not is_undone(name, left, rollbacks)}
+        ask_again(folder, later, agreed, (), self.generation)  # the site that has made them may be lost
+        for name in sorted(withdrawn | (lost.keys() - asked(folder).keys())):
+            logger.warning("the rollback undoes amendment %s", name)
 
     def restore(self, agreed: tuple[Amendment, ...]) -> None:
         """Take a checkpoint's amendments, which were reported when they were adopted."""

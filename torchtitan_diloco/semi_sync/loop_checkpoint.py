@@ -35,6 +35,7 @@ def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], di
         # An open slot needs no entry: its progress is still in the weights and the counters.
         "landed": [(f.slot, f.fragment, f.apply_at) for f in loop.flights if f.landed],
         **sent,
+        "recipients": session.recipients,
         "account": loop.token_account.state(),
         **({"merged": loop.budget.merged} if loop.budget else {}),
         "guard": session.guard.state() | loop.loss_guard.state(),
@@ -74,6 +75,7 @@ def restore_loop(
     loop.rollbacks = rollbacks_of(outer)
     agreed = agreed_in(outer)
     loop.live_config.restore(agreed)
+    loop.live_config.generation = generation_of(outer)
     loop.follow_run(agreed, MergedTokens(*own["merged"]) if "merged" in own else None)
 
 

@@ -69,6 +69,7 @@ class Session:
         outer: None until the state is restored or bootstrapped.
         transport: None while the island is not a member.
         rejoins: How often this process has entered the run again.
+        recipients: The islands that took part in the latest committed slot. None if this island has loaded its result.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class Session:
         self.transport: Transport | None = None
         self.restored_standing = 0  # of the checkpoint that this job has loaded
         self.rejoins = -1  # the first join makes it 0
+        self.recipients: list[int] | None = None
         self.requests = RollbackRequests(setup.trace.folder)
         self._is_rejoining = False
         self._watch = MergeWatch(setup.trace, setup.drain, account)
@@ -102,6 +104,7 @@ class Session:
         self.adopt(empty)
         self.state.restore(description["outer"], tensors)
         self.restored_standing = self.state.standing
+        self.recipients = description["own"].get("recipients")
         self.wire.restore(tensors)
         self.guard.restore(description["own"].get("guard"))
 
@@ -175,6 +178,7 @@ class Session:
             was_member=was_member,
             pack_record=setup.pack_record,
             folder=setup.trace.folder,
+            checkpoints=setup.checkpoints,
             site=setup.site,
             together=setup.starts_together and not self.rejoins,
             lost_checkpoints="" if self.state.slot else setup.lost_checkpoints(),
@@ -270,7 +274,8 @@ class Session:
                 self._abandon(fork)
                 # The user was told that the run has adopted these.
                 lost = agreed_in(before)
-                ask_again(self._setup.trace.folder, requests_of(lost), outer.amendments, [budgets_of(lost)])
+                folder = self._setup.trace.folder
+                ask_again(folder, requests_of(lost), outer.amendments, [budgets_of(lost)], outer.generation)
             # A member still gets the outcomes of its open slots. A new member gets none of its earlier ones.
             missed = math.inf if joined.new_member else outer.slot
             counted = self._account.reconcile(outer, joined.receipts, missed)

@@ -207,6 +207,8 @@ class StreamingGateway:
         parent = outer.lineage
         positions = outer.committed_positions()
         outcome.apply(outer, index)  # calls ``OuterState.commit``
+        if committed:
+            self._session.recipients = sorted(outcome.members)
         if committed or outcome.status == "failed":
             state = outer.states[index]
             self._account.settle(index, flight.slot, counted, state.version, state.lineage)

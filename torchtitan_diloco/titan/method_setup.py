@@ -100,6 +100,7 @@ def build_setup(
         has_hub=built_in and transport.uses_hub,
         tokens=config.token_budget,
         cooldown_start=config.cooldown_start,
+        checkpoints=Path(trainer.checkpointer.folder) if config.checkpoint.enable else None,
         site=site_name(config),
         starts_together=bool(os.environ.get(TOGETHER)),
         request_checkpoint=getattr(trainer.checkpointer, "request_save", lambda: None),

@@ -174,6 +174,18 @@ def test_by_hand_it_repeats_the_newest_milestone_until_that_has_succeeded(folder
     assert folder.steps() == ["2", "2"] and not folder.reports[-1]
 
 
+def test_by_hand_it_tells_the_newest_milestone_once_what_a_rollback_has_discarded(folder):
+    script = 'echo "$DILOCO_MILESTONE_STEP<$DILOCO_DISCARDED_STEPS>" >> steps'
+    with folder.following(script) as finish:
+        folder.add(1, 2)
+        finish()
+    set_aside_after(folder.path, 1)
+    for _ in range(2):
+        with folder.following(script, by_hand=True) as finish:
+            finish()
+    assert folder.steps() == ["1<>", "2<>", "1<2>"]
+
+
 def test_two_processes_do_not_run_the_same_command(folder):
     with folder.following(BLOCKED) as first:
         folder.add(1)

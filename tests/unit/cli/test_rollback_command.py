@@ -16,8 +16,13 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import newest
 from torchtitan_diloco.net.rollbacks import Target
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.observe.requests import ask, asked, note_offered, withdraw_undone
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.observe.run_news import News, store_news
 from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.outer.amendment_requests import new_request_id
+from torchtitan_diloco.outer.amendments import LR_SCALE
+from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.rollback import RollbackRequests
 
 
@@ -75,6 +80,34 @@ def test_status_and_export_describe_the_surviving_history_before_any_island_foll
     assert (summary.totals.step, summary.loss, summary.held_out.last().step) == (8, 8.0, 8)
     assert summary.budget is None
     assert newest(run, RunConfig(), None, None).outer["outer"]["slot"] == 2
+
+
+def test_it_withdraws_only_the_requests_that_the_run_has_seen(run):
+    seen, waiting = new_request_id(), new_request_id()
+    for island in run.glob("island-*"):
+        for name in (seen, waiting):
+            ask(island, name, {LR_SCALE: 5})
+    note_offered(run, [seen], generation=0)
+    assert rollback(run, "--to", 8) == 0
+    assert [list(asked(island)) for island in run.glob("island-*")] == 2 * [[waiting]]
+
+
+def test_a_request_after_the_rollback_stands_although_the_discarded_history_has_seen_it(run):
+    assert rollback(run, "--to", 8) == 0
+    name = new_request_id()
+    ask(run / "island-0", name, {LR_SCALE: 0.5})
+    note_offered(run, [name], generation=0)
+    assert not withdraw_undone(run / "island-0", newest_request(run).rollbacks, ())
+    assert rollback(run, "--to", 4) == 0 and not asked(run / "island-0")
+
+
+def test_the_list_and_export_leave_out_what_another_site_has_discarded(run, capsys):
+    store_news(run / "island-1", News((Rollback(2 * 10**9, 8, 2, "", (), {}),)))
+    *targets, last = listed(run, capsys)
+    assert [line.split()[0] for line in targets] == ["4", "4", "8", "8"]
+    assert last.startswith("rolled back to step 8")
+    assert newest(run, RunConfig(), None, None).outer["outer"]["slot"] == 2
+    assert rollback(run, "--to", 4) == 0 and newest_request(run).rollbacks[-1].generation > 2 * 10**9
 
 
 def test_a_repeated_request_keeps_what_the_first_one_skips(run):

@@ -12,11 +12,18 @@ from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
 from torchtitan_diloco.exchange.gloo.place import place_of, require_own_place
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.transport import Hello
-from torchtitan_diloco.net.mark_queries import finished_islands, latest_marks, marks_of_run, standing_end
+from torchtitan_diloco.net.mark_queries import (
+    finished_islands,
+    latest_marks,
+    marks_of_run,
+    standing_end,
+    with_news,
+)
 from torchtitan_diloco.net.run_marks import Mark, name_digest, of_token, parse, replica_ids, spell
+from torchtitan_diloco.observe.run_news import News, read_news, store_news
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.origin import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
-from torchtitan_diloco.outer.rollback import unpack
+from torchtitan_diloco.outer.rollback import Rollback, united, unpack
 from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
@@ -34,6 +41,7 @@ class Marker:
         is_ending: Whether ``mark_ending`` has succeeded.
         knows_own_model, knows_other_model: Whether the last ``read`` has shown a model of this name under the island's
             token, and under another.
+        news: What ``read`` has shown in this job or an earlier one.
     """
 
     def __init__(self, hello: Hello, membership: Membership, primary: PrimaryComponent) -> None:
@@ -49,6 +57,9 @@ class Marker:
         self.is_ending = False
         self.knows_own_model = False
         self.knows_other_model = False
+        self.news = read_news(hello.folder)
+        self._has_joined = False
+        self._rollbacks: tuple[Rollback, ...] = ()
         self._place = place_of(hello.folder)
         self._was_member = hello.island in primary.saved.islands
         self._requests: dict[str, dict[str, Any]] = {}
@@ -69,6 +80,7 @@ class Marker:
         self._requests = requests_of(state.amendments)
         self._budgets = budgets_of(state.amendments)
         self._tokens = state.merged_tokens
+        self._rollbacks = state.rollbacks
         self._takeovers = state.takeovers
         self._fragments = len(state.states)
         if clock := self._hello.clock:
@@ -82,7 +94,25 @@ class Marker:
     # ---- reading ---------------------------------------------------------------------------------------------------
 
     def read(self, generation: int) -> list[Mark]:
-        """Return the marks of all runs of this name and token, oldest first. Raises Resumable."""
+        """Return the marks of all runs of this name and token, oldest first, and store their ``news``. Raises Resumable."""
+        marks = self._fetch(generation)
+        if self.is_new:  # the run that an earlier job has heard of may have been repeated since
+            self._store(News())
+        elif not self._has_joined:  # a member learns from its peers
+            began = (self.origin or UNKNOWN).began
+            self._store(with_news(self.news, marks, self._hello.island, began, self._primary.standing))
+        return marks
+
+    def note_join(self) -> None:
+        """Record that the island has the run's latest model."""
+        self._has_joined = True
+        self._store(replace(self.news, has_missed_end=False))
+
+    def _store(self, news: News) -> None:
+        self.news = news
+        store_news(self._hello.folder, news)
+
+    def _fetch(self, generation: int) -> list[Mark]:
         replicas = replica_ids(self._membership.address)
         named_alike = parse(" ".join(replicas)).get(self._name, [])
         tag = self._membership.key.tag
@@ -127,8 +157,11 @@ class Marker:
         return False
 
     def shows_rollback(self) -> bool:
-        """Return whether an island has marked a later generation than this island's, and still holds it."""
-        return any(mark.generation > self._generation for mark in latest_marks(self.of_own_run()).values())
+        """Return whether the run has a later generation than this island's."""
+        # Before release 1.0, a mark showed a rollback only by its generation.
+        marks = latest_marks(self.of_own_run()).values()
+        generations = [mark.generation for mark in marks] + [each.generation for each in self.news.rollbacks]
+        return max(generations, default=0) > self._generation
 
     def finished_islands(self, standing: int = 0) -> list[int]:
         """Return the islands that have told the Lighthouse that they have finished this run, at its present length.
@@ -175,15 +208,19 @@ class Marker:
         if self._membership.lost_since is None:
             self._send(self._describe(self._since))
 
-    def mark_wait(self) -> Mark:
+    def mark_wait(self, fallback: int | None = None) -> Mark:
         """Mark what a waiting island holds, and return that mark."""
-        mark = Mark(self._hello.island, place=self._place) if self.is_new else self._describe()
+        mark = Mark(self._hello.island, place=self._place)
+        if not self.is_new:
+            mark = replace(self._describe(), fallback=fallback)
         if self._is_needed:
             self._send(mark)
         return mark
 
     def mark_departure(self, *, has_finished: bool) -> None:
         """Mark where a running island stops. Call before the departure is announced, when waiting peers read the marks."""
+        if has_finished and not self._hello.finished:
+            self.note_join()  # a command may have seen a peer's end just before this island's
         # The end is worth a try during an outage, which may be over since the last heartbeat.
         if self._membership.lost_since is not None and (self._hello.finished or not has_finished):
             return
@@ -213,6 +250,7 @@ class Marker:
             budgets=self._budgets,
             is_ending=self.is_ending and not ended,
             has_no_data=self._has_no_data,
+            rollbacks=united(self._rollbacks, self.news.rollbacks),
         )
 
     def _send(self, mark: Mark) -> bool:

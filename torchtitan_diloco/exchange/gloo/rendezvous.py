@@ -167,6 +167,7 @@ class Rendezvous:
         self._is_first_join = not self._hello.is_rejoining
         joined = self._enter(state)
         self._is_first_join = False
+        self._marker.note_join()
         self._starter.carry_amendments(state)
         return joined
 
@@ -182,6 +183,9 @@ class Rendezvous:
                 joined = Joined(self._hello.step)
                 break
             decision, peers = self._await_run(state)
+            if decision.action is Action.ROLL_BACK:
+                self._starter.repeat_rollback(state)
+                raise LineageSuperseded(decision.why)
             if decision.action not in (Action.JOIN, Action.BOOTSTRAP):
                 self._starter.start(decision, state)
                 return self._restart(state)

@@ -5,6 +5,7 @@ islands that are present, on the saved membership (``outer.saved_membership``), 
 left at the Lighthouse (``net.run_marks``). ``starter.Starter`` gathers these facts and carries the decision out.
 
 The rule gives a trained history up only if the user has created the override file, or for a history with more tokens.
+It never continues a history that a rollback has discarded, unless the user asks for that and no other is left.
 """
 
 import shlex
@@ -28,6 +29,7 @@ from torchtitan_diloco.net.mark_queries import (
 from torchtitan_diloco.net.run_marks import Mark
 from torchtitan_diloco.outer.bootstrap import awaited, may_bootstrap
 from torchtitan_diloco.outer.origin import AWAITED, RANDOM, Origin
+from torchtitan_diloco.outer.rollback import Rollback, since, unpack
 from torchtitan_diloco.outer.saved_membership import SavedMembership
 
 GUIDE = "docs/guides/lighthouse.md#go-on-without-a-site"
@@ -51,6 +53,8 @@ class Action(Enum):
     """The island continues the run at the user's request, whatever other islands hold."""
     OVERTAKE = auto()
     """The island continues the run without its last member, because it has or will soon have the most tokens."""
+    ROLL_BACK = auto()
+    """The island repeats a rollback of another site from its own snapshot, and then applies the rule again."""
     WAIT = auto()
 
 
@@ -63,6 +67,7 @@ class Decision(NamedTuple):
 
 UNREAD = Decision(Action.WAIT, "the Lighthouse's status page, which says where the run's model is")
 REOPEN = Decision(Action.OVERTAKE, "this island reopens the finished run")
+LEAD = Decision(Action.OVERTAKE, "this island continues from a rollback that the others have yet to follow")
 
 
 class Candidate(NamedTuple):
@@ -93,6 +98,9 @@ class Facts:
             run has no members yet or a launcher starts all islands together.
         marks: Those of all runs of this name, oldest first. None until they have been read.
         is_replaced: Whether the marks or the present islands show that its run has been repeated under its name.
+        missed: The run's rollbacks that no present island has followed, oldest first.
+        fallback: The committed tokens of the island's longest checkpoint or milestone that survives them; 0 without one.
+        has_target, has_snapshot: Whether that is their target, and whether it has any checkpoint or milestone.
         abandoned_term: The term of the latest takeover that a user has asked for. It has given up all earlier terms.
         founder: The island that starts a new run alone, if there is one.
         found, num_islands, is_overdue: See ``outer.bootstrap``.
@@ -111,6 +119,10 @@ class Facts:
     awaited: Sequence[int] | None = None
     marks: Sequence[Mark] | None = ()
     is_replaced: bool = False
+    missed: Sequence[Rollback] = ()
+    fallback: int = 0
+    has_target: bool = False
+    has_snapshot: bool = False
     abandoned_term: int = 0
     founder: int | None = None
     found: str = "wait_all"
@@ -154,21 +166,75 @@ def decide(facts: Facts) -> Decision:
     marks = marks_of_run(facts.marks, facts.origin.began)
     marks += [Mark(each.island) for each in facts.waiting if each.is_new]
     end = standing_end(marks)
+    if end and since(facts.missed, end.generation):
+        end = None
+    has_ended = end is not None and end.length >= facts.length and end.standing >= me.standing
+    # An island that only learns of the end trains on no history.
+    may_train = facts.is_running or facts.is_overridden or not has_ended
+    if facts.missed and may_train and (decision := _after_missed_rollback(facts, marks)):
+        return decision
     if facts.is_running:
         return Decision(Action.JOIN) if facts.is_primary else _wait_for_members(facts, end)
     if facts.is_overridden and not facts.lacks_weights:
         why = f"resuming without the other islands, because of {facts.override}"
         return Decision(Action.FOUND if me.is_new else Action.TAKE_OVER, why)
 
-    if end and end.length >= facts.length and end.standing >= me.standing:
+    if end and has_ended:
         if me.is_new and (facts.is_needed_to_begin or has_taken_part(marks, me.island)):
             # If all holders come back empty, nothing is left to lose, and the run starts again. So its chain must go on.
             return Decision(Action.WAIT, _final_model(facts, marks, end))
         if me.island not in finished_islands(marks):  # otherwise it has gone back on purpose
             return Decision(Action.END, _ended(facts, marks, end))
-    if facts.awaited is None:
-        return _begin(facts, marks)
-    return _continue(facts, marks, end)
+    decision = _begin(facts, marks) if facts.awaited is None else _continue(facts, marks, end)
+    if decision.action is Action.WAIT and _leads_rollback(facts, marks):
+        return LEAD
+    return decision
+
+
+# ---- a run that is rolled back -------------------------------------------------------------------------------------
+
+
+def _leads_rollback(facts: Facts, marks: Sequence[Mark]) -> bool:
+    """Whether no absent island has followed this island's rollback. Whatever they hold is then discarded."""
+    generation = unpack(facts.me.standing)[0]
+    latest = latest_marks(marks)
+    present = {each.island for each in facts.waiting}
+    are_all_known = latest.keys() | present >= {*(facts.awaited or ()), *holders_in(marks)}
+    absent = [mark for mark in latest.values() if mark.island not in present]
+    is_only_one = bool(absent) and all(mark.generation < generation for mark in absent)
+    return is_only_one and are_all_known and facts.best == facts.me and not facts.together
+
+
+def _after_missed_rollback(facts: Facts, marks: Sequence[Mark]) -> Decision | None:
+    """Wait for the rolled-back history, or begin it again if it is lost. Return None if no present island has a history."""
+    me = facts.me
+    latest = facts.missed[-1]
+    what = f"the rollback to step {latest.step}"
+    if me.is_new and not facts.is_running and (facts.best.is_new or facts.is_overridden):
+        return None
+    if facts.is_overridden and not me.is_new:
+        why = f"repeating {what} from this island's checkpoints, because of {facts.override}"
+        return Decision(Action.ROLL_BACK, why) if facts.has_snapshot else None
+
+    others = [mark for mark in latest_marks(marks).values() if mark.island != me.island]
+    remedy = f"if that site is lost for good, see {GUIDE} on creating {facts.override}"
+    if followers := [mark.island for mark in others if mark.generation >= latest.generation]:
+        goal = f"{_names(facts, followers)}, which has the run's model since {what}"
+        return _wait(facts, goal, f"keep both sites' jobs queued; {remedy}")
+    closer = [mark.island for mark in others if _most_surviving(mark) > facts.fallback]
+    if facts.fallback and (facts.has_target or not closer):
+        return Decision(Action.ROLL_BACK, f"the model since {what} is lost, so this island repeats it")
+    if closer:
+        goal = f"{_names(facts, closer)}, which may be able to repeat {what}, whose model is lost"
+        return _wait(facts, goal, f"submit that site too, even if it has finished; {remedy}")
+    goal = f"a model from before {what}, since the one after it is lost and all others are discarded"
+    remedy = f"to train on from this island's oldest checkpoint anyway, create {facts.override}"
+    return _wait(facts, goal, remedy)
+
+
+def _most_surviving(mark: Mark) -> int:
+    """Return a bound on the ``Facts.fallback`` of the island that has made a mark."""
+    return unpack(mark.standing)[1] if mark.fallback is None else mark.fallback
 
 
 # ---- a run without members -----------------------------------------------------------------------------------------
@@ -244,7 +310,9 @@ def _continue(facts: Facts, marks: Sequence[Mark], end: Mark | None) -> Decision
         names = _names(facts, missing)
         if lead <= 0 and emptied_in(marks) >= set(missing):
             return Decision(Action.OVERTAKE, f"{names} has lost its model, so this island has the newest one")
-        is_lead_known = latest_marks(marks).keys() | present >= set(missing)
+        # An island that was killed after it had spent the budget may have finished without a mark.
+        may_have_finished = any(mark.is_ending and not mark.has_left for mark in wanted)
+        is_lead_known = latest_marks(marks).keys() | present >= set(missing) and not may_have_finished
         # A history that has spent the budget cannot be passed. Another would only become a second final model.
         reach = 0 if leader.is_ending else sum(each.reach for each in facts.waiting)
         if facts.may_overtake and is_lead_known and lead <= reach:

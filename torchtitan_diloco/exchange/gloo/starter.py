@@ -8,6 +8,7 @@ from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo.marker import Marker
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, of_replaced_runs
+from torchtitan_diloco.exchange.gloo.missed_rollbacks import MissedRollbacks
 from torchtitan_diloco.exchange.gloo.overtakings import Overtakings
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Candidate, Decision, Facts, decide
@@ -19,6 +20,7 @@ from torchtitan_diloco.net.mark_queries import (
     marks_of_run,
     override_since,
     requests_at,
+    rollbacks_in,
     standing_end,
 )
 from torchtitan_diloco.net.run_marks import Mark
@@ -26,6 +28,7 @@ from torchtitan_diloco.observe.requests import ask_again
 from torchtitan_diloco.outer.bootstrap import founder_of
 from torchtitan_diloco.outer.lineage import Fork, fork_at_takeover
 from torchtitan_diloco.outer.origin import UNKNOWN, Takeover, is_replaced
+from torchtitan_diloco.outer.rollback import since, united
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
@@ -69,6 +72,7 @@ class Starter:
         self._answered_at = time.monotonic()
         self._overtakings = Overtakings(hello.folder)
         self._why_stopped = ""
+        self._missed = MissedRollbacks(hello.folder, hello.checkpoints)
 
     def begin(self, state: OuterState) -> None:
         """Review the island's earlier overtakings. Only a checkpoint shows their fate, since a live history may yet lose."""
@@ -99,6 +103,7 @@ class Starter:
             logger.warning("%s", error)
             marks = []
         self._marks, self._view = marks, _view_of(peers)
+        self._missed.update(united(rollbacks_in(self._marks_of(state)), self._marker.news.rollbacks), state)
         self._membership.replaces = max((mark.replaces for mark in marks), default=0)
         self._read_at = self._answered_at = time.monotonic()
         self._marker.require_own_place(self._marks_of(state))
@@ -111,8 +116,9 @@ class Starter:
         # The marks may have been read before the run was repeated.
         replaces = (state.origin or UNKNOWN).replaces
         marks = [m for m in self._marks_of(state) if not is_replaced(m.began or 1, m.generation, replaces)]
-        requests = requests_at(marks, state.generation)
-        ask_again(self._hello.folder, requests, state.amendments, budgets_at(marks, state.generation))
+        requests = requests_at(marks, state.generation, state.rollbacks)
+        budgets = budgets_at(marks, state.generation)
+        ask_again(self._hello.folder, requests, state.amendments, budgets, state.generation)
 
     def lost_fork(self, state: OuterState) -> Fork | None:
         """Return where ``state`` has left the history with which the run has ended. Not every mark shows that."""
@@ -125,10 +131,12 @@ class Starter:
         """Tell the islands that come later what this one holds, if the marks say otherwise."""
         marks = self._marks_of(state)
         me = self._hello.island
-        marked = next((mark.standing for mark in reversed(marks) if mark.island == me), 0)
-        is_wrong = marked != state.standing if state.turn else me in holders_in(marks)
+        marked = latest_marks(marks).get(me, Mark(me))
+        fallback = self._missed.fallback
+        is_outdated = (marked.standing, marked.fallback) != (state.standing, fallback)
+        is_wrong = is_outdated if state.turn else me in holders_in(marks)
         if is_wrong and self._marks is not None:
-            self._marks.append(self._marker.mark_wait())
+            self._marks.append(self._marker.mark_wait(fallback))
 
     # ---- deciding --------------------------------------------------------------------------------------------------
 
@@ -142,6 +150,7 @@ class Starter:
         clock = hello.clock
         me = Candidate(hello.island, state.standing, not state.turn, self._marker.reach())
         others = [_candidate(p) for p in peers if p.phase in WAITING and p.island != hello.island]
+        present = [p for p in peers if p.phase in (*RUNNING, *WAITING)]
         if self._why_stopped:
             me, *others = (each._replace(reach=0) for each in (me, *others))
         facts = Facts(
@@ -155,6 +164,10 @@ class Starter:
             awaited=primary.awaited(peers) if self.is_restart(peers) else None,
             marks=self._marks,
             is_replaced=any(p.member == hello.member for p in outdated),
+            missed=since(self._missed.rollbacks, max((p.generation for p in present), default=0)),
+            fallback=self._missed.fallback or 0,
+            has_target=self._missed.has_target,
+            has_snapshot=self._missed.has_snapshot,
             abandoned_term=_abandoned_term(state),
             founder=self._founder,
             found=self.found,
@@ -204,6 +217,10 @@ class Starter:
             if is_overtaking and self._is_behind(state):
                 self._overtakings.add(takeover.term)
         self._primary.file.clear_override()
+
+    def repeat_rollback(self, state: OuterState) -> None:
+        """Request the rollback that the island has missed in its own run folder. Raises Resumable."""
+        self._missed.request(state)
 
     def _is_behind(self, state: OuterState) -> bool:
         """Whether another island's mark shows a longer history, of a term that no user has given up."""

@@ -28,6 +28,7 @@ from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.outcome import NOT_FINITE, Cause
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.rollback import is_undone
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 
@@ -198,7 +199,8 @@ class HubRun:
             self.records = {}
             self.receipts = ReceiptLog()
         if rolled_back:  # the next slot would adopt them again
-            undone = {each.id for each in self.amendments} - {each.id for each in state.amendments}
+            absent = {each.id for each in self.amendments} - {each.id for each in state.amendments}
+            undone = {name for name in absent if is_undone(name, previous.generation, state.rollbacks)}
             self.requests.drop(
                 undone, "a rollback has undone it; run `amend` again if you still want the change"
             )

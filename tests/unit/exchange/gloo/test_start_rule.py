@@ -9,7 +9,7 @@ from msgspec.structs import replace as changed
 from torchtitan_diloco.exchange.gloo.start_rule import Action, Candidate, Facts, decide
 from torchtitan_diloco.net.run_marks import Mark
 from torchtitan_diloco.outer.origin import AWAITED, RANDOM, Origin
-from torchtitan_diloco.outer.rollback import standing
+from torchtitan_diloco.outer.rollback import Rollback, standing
 from torchtitan_diloco.outer.saved_membership import SavedMembership
 
 RUN, EARLIER_RUN, BUDGET, END_TIME = 500, 100, 1000, 900.0
@@ -27,6 +27,9 @@ LAST = replace(
 """Island 0 with 400 tokens, as the run's last member."""
 BEHIND = replace(LAST, saved=SavedMembership().admit(0).admit(1), awaited=[1])
 OVERTAKING = replace(BEHIND, may_overtake=True)
+
+MISSED = replace(LAST, missed=[Rollback(950, 40, 5, "", (), {})], has_snapshot=True)
+"""Its 400 tokens are discarded by a rollback at another site."""
 
 
 def trained(island, tokens, **more):
@@ -97,6 +100,7 @@ CASES = {
         OVERTAKING, {"marks": [trained(1, 500)], "others": [Candidate(2, 450, False, 50)]}, "island 1",
     ),
     "an unknown lead is not passed": (OVERTAKING, {}, "island 1"),
+    "nor is a site that may have finished": (OVERTAKING, {"marks": [trained(1, 400, is_ending=True)]}, "island 1"),
     "nor is a rollback": (OVERTAKING, {"marks": [trained(1, ROLLED_BACK)]}, "island 1"),
     "a purged site has no lead": (OVERTAKING, {"marks": [trained(1, 900), emptied(1)]}, Action.OVERTAKE),
     "an overtaking that has failed is not resumed": (
@@ -125,6 +129,37 @@ CASES = {
     "a higher budget reopens it": (BEHIND, {"marks": [ended(1)], "length": 2000, **me(standing=BUDGET)}, Action.OVERTAKE),
     "that needs the final model": (BEHIND, {"marks": [ended(1)], "length": 2000}, "submit that site again"),
     "a rollback reopens it": (BEHIND, {"marks": [ended(1)], **me(standing=ROLLED_BACK)}, Action.OVERTAKE),
+    # A rollback.
+    "its site need not wait for a discarded history": (
+        BEHIND, {"marks": [trained(1, 900)], **me(standing=ROLLED_BACK)}, Action.OVERTAKE,
+    ),
+    "but for an island that has followed it": (
+        BEHIND, {"marks": [trained(1, ROLLED_BACK + 5)], **me(standing=ROLLED_BACK)}, "island 1",
+    ),
+    "and for one that has left no mark": (BEHIND, {"marks": [trained(2, 9)], **me(standing=ROLLED_BACK)}, "island 1"),
+    "the last member does not resume a discarded history": (
+        MISSED, {"marks": [trained(1, ROLLED_BACK)], "fallback": 10, "has_target": True}, "since the rollback to step 40",
+    ),
+    "nor does it join one": (
+        MISSED, {"marks": [trained(1, ROLLED_BACK)], "is_running": True, "is_primary": True}, "island 1",
+    ),
+    "it learns of the rolled-back run's end": (MISSED, {"marks": [ended(1, ROLLED_BACK)]}, Action.END),
+    "it repeats a rollback whose history is lost": (
+        MISSED, {"marks": [trained(1, ROLLED_BACK), emptied(1)], "fallback": 10}, Action.ROLL_BACK,
+    ),
+    "the earlier end does not stand again": (
+        MISSED, {"marks": [ended(2, 10), trained(1, ROLLED_BACK), emptied(1)], "fallback": 10}, Action.ROLL_BACK,
+    ),
+    "it waits for a site that may lose less": (
+        MISSED, {"marks": [trained(2, 300)], "fallback": 5}, "island 2, which may be able",
+    ),
+    "but not for one that has said otherwise": (
+        MISSED, {"marks": [trained(2, 300, fallback=5)], "fallback": 5}, Action.ROLL_BACK,
+    ),
+    "it waits if only discarded states are left": (MISSED, {}, "all others are discarded"),
+    "the override repeats the rollback too": (
+        MISSED, {"marks": [trained(1, ROLLED_BACK)], "is_overridden": True}, Action.ROLL_BACK,
+    ),
     # The same name again.
     "one empty folder does not repeat a finished run": (NEW, {"marks": [FINAL]}, "holds the final model at beta:/run"),
     "the wait names the command that does": (NEW, {"marks": [FINAL, emptied(0)]}, "`touch resume-alone`"),
