@@ -286,8 +286,9 @@ class VirtualDeployment:
 
     def amend(self, changes):
         def request():
+            name = f"{self.clock.now:017.6f}-{self.rng.getrandbits(32):08x}"
             with suppress(RequestError):
-                self.hub.request_amendment(Entry(f"{self.rng.getrandbits(32):08x}", changes))
+                self.hub.request_amendment(Entry(name, changes))
             return True
 
         self._requests.append(request)

@@ -8,7 +8,10 @@ import pytest
 
 from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.operated import OperatedCampaign
+from tests.helpers.liveness.undoing import withdraw_only_loaded_requests
 from tests.helpers.seeds import single_seeds
+from torchtitan_diloco.checkpoint.island_milestones import IslandMilestones
+from torchtitan_diloco.checkpoint.publishers import IslandPublisher
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.exchange.gloo import marker, membership, overtakings, start_rule, starter
@@ -30,7 +33,7 @@ REGRESSIONS = (
     1029,  # the last member is purged, and the other islands never run all at once
     2015,  # an island finishes a rolled-back run while it is cut off, and only its next job can mark that end
     3105,  # an island has sent later slots ahead when its history loses
-    133036,  # every site of a rolled-back run is purged, so the earlier end stands again
+    133036,  # every site of a rolled-back run is purged
     133050,  # a mark from before the first slot of a run without an identity outlasts the repetition
     133341,  # an overtaking site reaches the end during an outage of the Lighthouse
     133458,  # a job starts at the moment of a purge
@@ -117,6 +120,23 @@ def ignore_the_order_of_requests(monkeypatch):
     monkeypatch.setattr(live_config, "repairs", lambda agreed: {})
 
 
+def forget_a_purged_rollback(monkeypatch):
+    monkeypatch.setattr(start_rule, "_after_missed_rollback", lambda facts, marks: None)
+
+
+def keep_no_news(monkeypatch):
+    """A site that found the run finished never learned of a rollback."""
+    monkeypatch.setattr(marker, "store_news", lambda *_: None)
+    monkeypatch.setattr(IslandPublisher, "lacks_final_model", lambda publisher: False)
+
+
+def trust_the_initial_members(monkeypatch):
+    watch = IslandMilestones._watch_publisher
+    monkeypatch.setattr(
+        IslandMilestones, "_watch_publisher", lambda self, step, saved: watch(self, step, saved | {"own": {}})
+    )
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "disable, actions, finding",
@@ -130,6 +150,10 @@ def ignore_the_order_of_requests(monkeypatch):
         (overtake_without_a_budget, ["no budget", "take_turns"], "shorter"),
         (forget_the_amendments, ["amend", "take_turns"], "the final history lacks the amendment"),
         (ignore_the_order_of_requests, ["amend", "take_turns"], "an older amendment has replaced"),
+        (withdraw_only_loaded_requests, ["undo"], "has the undone amendments"),
+        (forget_a_purged_rollback, ["undo", "purge"], "discarded sync"),
+        (keep_no_news, ["undo"], "the discarded model of step"),
+        (trust_the_initial_members, ["undo"], "raises no alert for the absent publisher"),
     ],
 )
 def test_the_search_finds_the_fault_that_each_rule_prevents(tmp_path, monkeypatch, disable, actions, finding):

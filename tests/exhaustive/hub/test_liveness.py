@@ -7,6 +7,7 @@ import pytest
 from harness.deployment import STEP_S, VirtualDeployment
 from tests.helpers.liveness.operated_hub import OperatedSearch, SmallSearch, operated
 from tests.helpers.liveness.search import searching
+from tests.helpers.liveness.undoing import withdraw_only_loaded_requests
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.hub_client import spool
 from torchtitan_diloco.hub.watches import Watches
@@ -127,6 +128,7 @@ def forget_lost_logs(monkeypatch):
     [
         (keep_the_longest_term, [], "repeated while others are unread"),
         (forget_lost_logs, ["purge"], "have fallen"),
+        (withdraw_only_loaded_requests, ["undo"], "has the undone amendments"),
     ],
 )
 def test_the_search_finds_the_fault_that_each_rule_prevents(tmp_path, monkeypatch, disable, actions, finding):

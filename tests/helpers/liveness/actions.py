@@ -38,6 +38,7 @@ class Operator:
         for weight in site.learner.model:
             weight.data[-1] = self.beginning if site.begun is not None else 0
         site._saved, site.done = None, False
+        site.untrained = site.learner
 
     def raise_budget(self, sites=None, more=100):
         sites = sites or self.sites

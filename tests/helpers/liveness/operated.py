@@ -3,7 +3,6 @@
 Every site has its own folder and chain, and the Lighthouse keeps its marks as the `lighthouse` command does.
 """
 
-import json
 import math
 import time
 from dataclasses import dataclass, field, replace
@@ -16,21 +15,29 @@ from tests.helpers.liveness.campaign import JOB_S, LIMIT_S, QUEUE_S, GlooSite
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE
 from tests.helpers.liveness.paced import PacedCampaign
 from tests.helpers.liveness.search import Marking
-from torchtitan_diloco.checkpoint.outer import write_outer
-from torchtitan_diloco.checkpoint.rollbacks import read_snapshot, write_request
+from tests.helpers.liveness.stored import MILESTONES, StoredSite
+from tests.helpers.liveness.undoing import Undoing
+from torchtitan_diloco.checkpoint.milestone_command import following
+from torchtitan_diloco.checkpoint.rollbacks import fallbacks
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Unanswered, UserError
+from torchtitan_diloco.exchange.gloo.marker import Marker
 from torchtitan_diloco.exchange.gloo.membership_file import OVERRIDE
 from torchtitan_diloco.exchange.gloo.start_rule import Action
 from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
-from torchtitan_diloco.observe.requests import ask, asked
+from torchtitan_diloco.net.rollbacks import ask_lighthouse
+from torchtitan_diloco.observe.events import MILESTONE_COMMAND
+from torchtitan_diloco.observe.requests import asked
+from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.outer import amendments
 from torchtitan_diloco.outer.bootstrap import founder_of
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.lineage import have_diverged, tokens_of, turn_of
-from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, rolled_back
+from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
@@ -54,19 +61,20 @@ MARK_S = 10.0
 
 
 @dataclass
-class OperatedSite(GlooSite):
+class OperatedSite(StoredSite, GlooSite):
     """Attributes:
     submitted: When its chain was submitted. None once that has ended.
-    saves: All checkpoints so far, as targets for a rollback.
     best: The highest generation and tokens that it has saved since its folder was last deleted.
     queued_until: No job of its chain starts earlier.
+    had_slot_for: The requests that were in its folder when it sent a slot.
     took_part: Whether it has had the model of the latest run that has trained.
     """
 
     submitted: float | None = None
     job_end: float = 0.0
     saved_at: float = 0.0
-    saves: list = field(default_factory=list)
+    publisher: int = 0
+    had_slot_for: set = field(default_factory=set)
     best: tuple = (0, 0)
     took_part: bool = False
     queued_until: float = 0.0
@@ -91,7 +99,6 @@ class OperatedSite(GlooSite):
     def _save(self, learner, seconds=0.0):
         super()._save(learner, seconds)
         if self.step:
-            self.saves.append(self._saved)
             self.saved_at = self.network.clock.now
         if self.has_model:
             assert _rank_of(self) >= self.best, (
@@ -116,7 +123,7 @@ def _rank_of(site):
     return generation_of(site.saved_state), tokens_of(site.saved_state)
 
 
-class OperatedCampaign(Operator, PacedCampaign):
+class OperatedCampaign(Operator, Undoing, PacedCampaign):
     """Attributes:
     finishers: The sites that have trained to the end since the run last began or was reopened.
     outdated: The sites whose folders the operator has forgotten to delete before a repetition.
@@ -127,6 +134,7 @@ class OperatedCampaign(Operator, PacedCampaign):
     """
 
     site_class = OperatedSite
+    apply = "rebase"
 
     def __init__(self, stack, folder, rng, islands, tokens, overtake=None, actions=None, **lighthouse):
         overtake = rng.random() < 0.5 if overtake is None else overtake
@@ -135,6 +143,8 @@ class OperatedCampaign(Operator, PacedCampaign):
             tokens = None
         self.is_legacy = bool(self.allowed("legacy")) and rng.random() < 0.2
         super().__init__(stack, folder, rng, islands, tokens, overtake=overtake, **lighthouse)
+        self.observe_undoing(stack)
+        self._observe_marks(stack)
         self.log.append(f"overtake = {overtake}, tokens = {tokens}, is_legacy = {self.is_legacy}")
         self.network.keeper = MarkKeeper(folder / "lighthouse")
         self.acknowledged, self.needs_person = {}, False
@@ -146,6 +156,8 @@ class OperatedCampaign(Operator, PacedCampaign):
         def observe(state, *arguments):
             if not state.turn:
                 self._require_no_other_model(state)
+                if not state.generation:  # every site has lost its model, and the run begins again
+                    self.undos = []
             return commit(state, *arguments)
 
         stack.enter_context(mock.patch.object(OuterState, "commit", observe))
@@ -171,8 +183,19 @@ class OperatedCampaign(Operator, PacedCampaign):
 
         stack.enter_context(mock.patch.object(Starter, "start", observe_start))
 
+    def _observe_marks(self, stack):
+        send = Marker._send
+
+        def observe(marker, mark):
+            has_arrived = send(marker, mark)
+            if has_arrived:
+                self.note_told(mark.generation)
+            return has_arrived
+
+        stack.enter_context(mock.patch.object(Marker, "_send", observe))
+
     def _observe_amendments(self, stack):
-        follow = LiveConfig.follow
+        follow, wanted = LiveConfig.follow, LiveConfig.wanted
 
         def observe(config, agreed):
             site = self.sites[config._trace.island]
@@ -181,7 +204,11 @@ class OperatedCampaign(Operator, PacedCampaign):
                 self.clock.spawn(partial(self._acknowledge, site, new, self.runs, self.reopened_at))
             follow(config, agreed)
 
-        stack.enter_context(mock.patch.object(LiveConfig, "follow", observe))
+        def observe_header(config, *arguments):
+            self.sites[config._trace.island].had_slot_for |= asked(config._trace.folder).keys()
+            return wanted(config, *arguments)
+
+        stack.enter_context(mock.patch.multiple(LiveConfig, follow=observe, wanted=observe_header))
 
     def _acknowledge(self, site, requests, *epoch):
         jobs = site.jobs
@@ -191,8 +218,17 @@ class OperatedCampaign(Operator, PacedCampaign):
             if is_killed or not self.network.reaches(site.island.id, LIGHTHOUSE):
                 return
         if epoch == (self.runs, self.reopened_at):
+            requests = self._not_undone(requests)
             self.note(f"island {site.island.id} has acknowledged {requests}")
             self.acknowledged |= requests
+
+    def _not_undone(self, requests):
+        """Leave out those from before a rollback that its target lacks."""
+        return {
+            name: request
+            for name, request in requests.items()
+            if all(name in undo.kept or undo.rollback.precedes(name) for undo in self.undos)
+        }
 
     def new_learner(self, island):
         is_large = island == 0 and not self.tokens
@@ -261,6 +297,8 @@ class OperatedCampaign(Operator, PacedCampaign):
 
         Its file alone asks for more than the final model has, the Lighthouse was down at the end, or see ``needs_person``.
         """
+        if "all others are discarded" in message and self.undos:
+            self._continue_discarded(site)
         if self.finishers and "cancel this site's jobs" in message:
             self.note(f"the chain of island {site.island.id} is cancelled")
             site.submitted = None
@@ -279,6 +317,22 @@ class OperatedCampaign(Operator, PacedCampaign):
                 other.tokens = site.tokens
             self._reopen([other for other in self.sites if other.has_model])
 
+    def _continue_discarded(self, site):
+        """Give a rollback up, after purges and pruning have left no site a state from before its target."""
+        for other in self.sites:
+            found = [] if other in self.outdated else fallbacks(other.home, other.checkpoints)
+            surviving = [
+                one for one in found if turn_of(one.outer) and not one.is_discarded_by(self._rollbacks)
+            ]
+            assert not surviving, f"the run waits, although island {other.island.id} has a surviving state"
+        self.note(f"island {site.island.id} is asked to train on from a discarded checkpoint")
+        (site.home / OVERRIDE).touch()
+        self.undos = []
+
+    @property
+    def _rollbacks(self):
+        return [undo.rollback for undo in self.undos]
+
     def _submit_empty(self, refused):
         for site in refused:
             self.note(f"island {site.island.id} is submitted with an empty folder, as its refusal has asked")
@@ -296,12 +350,20 @@ class OperatedCampaign(Operator, PacedCampaign):
             has_ended = self.finishers or any(self._is_final(each) for each in self.sites)
             # A site that the finished run never knew cannot tell a repetition from being late. The run starts without it.
             is_late = not site.took_part and not self._is_needed_to_begin(site)
+            is_unknown = is_unknown or any(undo.told_at is None for undo in self.undos[-1:])
             is_excused = is_unknown or is_late or self.needs_person or site in self.outdated
             assert has_ended or is_excused, f"an old end stops island {number}"
         elif reason == OUT_OF_DATA:
             self.out_of_data[number] = self.clock.now
         elif reason != "done":
             return False
+        elif generation_of(site.saved_state) < self.generation:
+            told_at = self.undos[-1].told_at
+            assert (
+                told_at is None or told_at > site.process.started or self.calm_since > site.process.started
+            ), f"island {number} finishes with a discarded sync in its model"
+            self.needs_person = True  # it has finished before it could hear of the rollback
+            return site is not self.undos[-1].site
         elif self._asks_for_more(site):  # the job has missed the edit
             self.finishers.append(site)
             self._reopen(self.sites)
@@ -346,6 +408,7 @@ class OperatedCampaign(Operator, PacedCampaign):
         self.finishers, self.reopened_at, self.earlier_ends, self.purged = [], None, [], []
         self.acknowledged, self.needs_person, self.earlier_rank = {}, False, (0, 0)
         self.commits.clear()
+        self.forget_undos()
         self.submit(*(site for site in self.sites if site not in self.outdated))
 
     def empty(self, site):
@@ -359,7 +422,7 @@ class OperatedCampaign(Operator, PacedCampaign):
 
     def clear(self, site):
         self.delete_folder(site)
-        site.saves, site.best = [], (0, 0)
+        site.saves, site.best, site.had_slot_for = [], (0, 0), set()
         self.counted[site.island.id] = 0
 
     def purge(self):
@@ -372,6 +435,7 @@ class OperatedCampaign(Operator, PacedCampaign):
         self.note(f"the folder of island {site.island.id} is purged")
         self.purged.append(site)
         self.empty(site)
+        self.lose_requests(site)
         self.finishers = [other for other in self.finishers if other is not site]
         holders = [other for other in self.sites if other.has_model and other not in self.outdated]
         if all(_rank_of(other) <= self.earlier_rank for other in holders):
@@ -437,9 +501,6 @@ class OperatedCampaign(Operator, PacedCampaign):
         for site, when in zip(queued, until, strict=True):
             site.queued_until = when
 
-    def ask_for(self, site, request):
-        ask(site.folder / f"island-{site.island.id}", f"{self.clock.now:017.6f}", request)
-
     def use_wrong_id(self):
         """Submit one job of a site's island at another site."""
         if holders := [site for site in self.sites if site.has_model and site not in self.outdated]:
@@ -489,30 +550,90 @@ class OperatedCampaign(Operator, PacedCampaign):
         self._reopen(sites)
 
     def roll_back(self):
+        """Roll the finished run back."""
         site = self.finishers[-1]
-        final = site.saved_state
-        saves = [(step, json.loads(text)["outer"], tensors) for step, text, tensors in site.saves]
-        targets = [
-            (step, outer, tensors)
-            for step, outer, tensors in saves
-            if turn_of(outer) > 0 and not AgreedBudget.of(agreed_in(outer)).last_step
-            if generation_of(outer) == generation_of(final) and not have_diverged(outer, final)
-        ]
-        if not targets:
+        if not self._roll_back_at(site):
             return
-        step, outer, tensors = self.rng.choice(targets)
-        self.note(f"island {site.island.id} is rolled back to step {step}")
-        snapshot = site.folder / f"snapshot-{self.clock.now}"
-        write_outer(snapshot, {"outer": outer}, tensors)
-        description = rolled_back(outer, step, rollbacks_of(final), self.clock.now)
-        write_request(site.folder, read_snapshot(snapshot, step), description)
-        kept = requests_of(agreed_in(outer))
-        self.acknowledged = {name: request for name, request in self.acknowledged.items() if name in kept}
         others = self.rng.choice([self.sites, []])
-        self._reopen([site, *others])
+        self.submit(*(other for other in others if other not in self.outdated))
         # A site that starts before the Lighthouse has heard of the rollback ends its chain.
         self.run(LIMIT_S, lambda: self.finishers or site.saved_at > self.reopened_at)
         self.submit(*(other for other in others if other not in self.outdated and not self.finishers))
+
+    def _roll_back_at(self, site):
+        self._ask_lighthouse(site)
+        if not self.roll_back_at(site):
+            return False
+        self.acknowledged = self._not_undone(self.acknowledged)
+        self._reopen([site])
+        return True
+
+    def undo(self):
+        """Roll back in mid-run, at a site that trains or is between two jobs, and often soon after an amendment.
+
+        Other sites may stay queued until long after the end, and the site may be purged once it has followed.
+        """
+        rng = self.undo_rng
+        holders = [site for site in self.sites if site.has_model and site not in self.outdated]
+        if not holders:
+            return
+        site = rng.choice(holders)
+        if rng.random() < 0.6:
+            applied = len(self.applied)
+            self.ask_for(site, {amendments.LR_SCALE: rng.uniform(2, 5)})
+            self.run(2 * JOB_S, lambda: len(self.applied) > applied or self.finishers)
+        for other in self.sites:
+            if rng.random() < 0.4:
+                other.queued_until = self.clock.now + (60 if other is site else rng.choice([300, 4000]))
+                self.drain(other)
+        self.run(rng.choice([0, 40]))
+        if not self._roll_back_at(site):
+            return
+        if rng.random() < 0.4:
+            self.clock.run(0.01)
+            self.ask_for(site, {amendments.LR_SCALE: 0.5})
+        if self.allowed("purge") and rng.random() < 0.4:
+            self.run(4 * JOB_S, lambda: self.undos[-1].told_at if self.undos else True)
+            self.run(rng.choice([0, 60]))
+            self._purge(site)
+
+    def _command(self, site, call):
+        """Run a command on the site's login node."""
+        ended = []
+
+        def run():
+            self.clock.new_process().island = site.island.id
+            ended.append(call())
+
+        self.clock.spawn(run)
+        self.clock.run(LIMIT_S, ended.__len__)
+
+    def _ask_lighthouse(self, site):
+        config = RunConfig()
+        config.job.name, config.job.dump_folder = "run", str(site.folder)
+        config.semi_sync, config.lighthouse = self.config, self.lighthouse
+        self._command(site, partial(ask_lighthouse, config, site.island.id, site.home, site.checkpoints))
+
+    def publish(self, site):
+        def call():
+            publisher = site.island_publisher()
+            with following(MILESTONES, publisher, by_hand=True) as finish:
+                finish(bool)
+
+        self.note(f"`publish` runs at island {site.island.id}")
+        self._ask_lighthouse(site)
+        self._command(site, call)
+
+    def has_alert(self, site):
+        if not (site.home / "events.jsonl").exists():
+            return False
+        alerts = find_alerts(RunFolder(site.folder, now=self.clock.time).read())
+        return any(alert.active and alert.kind == MILESTONE_COMMAND for alert in alerts)
+
+    def _answer_alerts(self):
+        """Run `publish` at a site with the final model, if any site's alert asks for that."""
+        if any(self.has_alert(site) for site in self.sites if site not in self.outdated):
+            self.publish(self.finishers[0])
 
     def _reopen(self, sites):
         self.earlier_ends += map(_model_of, self.finishers)
@@ -535,6 +656,7 @@ class OperatedCampaign(Operator, PacedCampaign):
         self.run(LIMIT_S, self._have_chains_ended)
         assert self._have_chains_ended(), "a chain never ends"
         self.require_final_model()
+        self._require_publication()
 
     def _finish(self, faults):
         """Act at random times until a site has finished. Sometimes the other chains are left in their queues."""
@@ -543,12 +665,17 @@ class OperatedCampaign(Operator, PacedCampaign):
         for count in faults:
             self.clock.spawn(partial(self._disturb, count))
         during = self.allowed(*DURING)
-        for name in self.rng.choices(during, k=6) if during else ():
+        names = self.rng.choices(during, k=6) if during else []
+        for _ in range(self.undo_rng.choice([0, 1, 1, 2]) if faults and self.allowed("undo") else 0):
+            names.insert(self.undo_rng.randint(0, 3), "undo")
+        for name in names:
             self.run(self.rng.uniform(0, 200), self.finishers.__len__)
             if not self.finishers:
                 getattr(self, name)()
         self.run(LIMIT_S, lambda: self.finishers and not any(site.is_running for site in self.sites))
         assert self.finishers, "the run has not finished"
+        self._require_alert()
+        self._answer_alerts()
         if self.rng.random() < 0.5:
             self.run(LIMIT_S, self._have_chains_ended)
         self.require_final_model()
@@ -601,9 +728,32 @@ class OperatedCampaign(Operator, PacedCampaign):
         for site in self.finishers:
             assert _model_of(site) == _model_of(first), "there are two final models"
             self.require_beginning(site.learner.model)
+        self.require_undone(first.saved_state)
+        self.require_no_discarded_publication()
         self._require_longest_history(first)
         self._require_amendments(first)
         self.require_audit()
+
+    def _require_alert(self):
+        """Require that a site that has finished without the publisher says so."""
+        for site in self.finished_sites():
+            recipients = site.method.session.recipients
+            if recipients is not None and site.publisher not in recipients and not self._is_published():
+                assert self.has_alert(site), (
+                    f"island {site.island.id} raises no alert for the absent publisher"
+                )
+
+    def _is_published(self):
+        return any(one.outer["fragments"] == _model_of(self.finishers[0])[1] for one in self.published)
+
+    def _require_publication(self):
+        if not self._is_published():
+            self._answer_alerts()
+        if (
+            not self._is_published() and self.purged
+        ):  # a purge has deleted the alert, or the milestone that waited
+            self.publish(self.finishers[0])
+        self.require_published_last(self.finishers[0].saved_state)
 
     def require_audit(self):
         folders = [site.folder for site in self.sites if site not in self.outdated and site.folder.exists()]
@@ -622,8 +772,8 @@ class OperatedCampaign(Operator, PacedCampaign):
             return  # a purged site has fetched an earlier final model, and lengthens the run again
         adopted = requests_of(agreed_in(finisher.saved_state))
         in_effect = {key: value for request in adopted.values() for key, value in request.items()}
-        # After a purge, the only history that is left may have no slot in which to adopt a request. That then waits.
-        waiting = asked(finisher.folder / f"island-{finisher.island.id}") if self.purged else {}
+        # A request of a purged history waits if the one that is left has sent its last slot before it heard of it.
+        waiting = asked(finisher.home).keys() - finisher.had_slot_for if self.purged else ()
         due = {name: request for name, request in self.acknowledged.items() if name not in waiting}
         requests = dict(sorted((adopted | due).items()))
         raised = _budget_of(finisher) if _budget_of(finisher) != self.tokens else 0

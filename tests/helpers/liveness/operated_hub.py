@@ -4,19 +4,31 @@ Every site has its own folder and chain of jobs. The budget is about one epoch, 
 """
 
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from unittest import mock
 
 import torch
 
+from harness.deployment import Disk
 from harness.sites import OUT_OF_DATA
 from tests.helpers.leasing_sites import ELASTIC, early_repeats
 from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.reporting import ReportingDeployment, ReportingSite
 from tests.helpers.liveness.search import Marking, Search, searching
+from tests.helpers.liveness.stored import MILESTONES, StoredSite
+from tests.helpers.liveness.undoing import Undoing
+from torchtitan_diloco.checkpoint.command_progress import Progress, progress_in
+from torchtitan_diloco.checkpoint.milestone_command import following
+from torchtitan_diloco.checkpoint.milestones import FOLDER, MilestoneWriter
+from torchtitan_diloco.checkpoint.publishers import HubPublisher
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.hub.core.run import HubRun
+from torchtitan_diloco.hub.storage.discarded import discard_milestones
+from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.outer.amendments import LR_SCALE
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
+from torchtitan_diloco.outer.rollback import since
 
 SAMPLES, MOST_EARLY = 512, 1 / 3
 """The corpus, and the share of it that may be repeated early whatever the faults. Ignoring the epochs would repeat half."""
@@ -35,7 +47,12 @@ def has_spent_its_budget(run):
     return run.state.slot >= run.spec.clock().agreed(run.amendments).slots
 
 
-class OperatedSearch(Operator, Search):
+@dataclass
+class OperatedSite(StoredSite, ReportingSite):
+    pass
+
+
+class OperatedSearch(Operator, Undoing, Search):
     """Attributes:
     chains: A token for the chain of each site that has one, by island.
     finals: The anchors of every state with which the hub has ended the run, by lineage.
@@ -43,7 +60,7 @@ class OperatedSearch(Operator, Search):
     cut_off_s: The time for which faults have kept a site from the hub. It then reads on in its own shards.
     """
 
-    site_class = ReportingSite
+    site_class = OperatedSite
     steps = 1000
     most_early_share = MOST_EARLY
     assignments = (ELASTIC,)
@@ -56,6 +73,10 @@ class OperatedSearch(Operator, Search):
         self.cut_off_s = 0.0
         self.is_purged = False
         self.most_early = 0.0
+        if self.config.method == "diloco":
+            self.config.apply = "rebase"
+        self.observe_undoing(stack)
+        self._observe_hub(stack)
         finalize = HubRun._finalize
 
         def observe(run, *arguments):
@@ -65,6 +86,35 @@ class OperatedSearch(Operator, Search):
             return record
 
         stack.enter_context(mock.patch.object(HubRun, "_finalize", observe))
+
+    def _observe_hub(self, stack):
+        """Note the rollbacks that reach the hub, and give it real milestones."""
+        adopt, save = HubRun.adopt, Disk.save
+        root = self.folder / "hub"
+        writer = MilestoneWriter(root / FOLDER, 4 * self.config.sync_every, MILESTONES.keep)
+
+        def observe_adopt(run, state):
+            if state.generation > self.generation:
+                self.note_undo(state.describe(), None)
+            self.note_told(state.generation)
+            adopt(run, state)
+
+        def observe_save(disk, run, at_once=False):
+            generation = disk.saved.state.generation if disk.saved else 0
+            save(disk, run, at_once)
+            discard_milestones(root, since(run.state.rollbacks, generation))
+            writer.offer(run.step, lambda folder: ({}, run.state.describe(), None), run.is_final)
+
+        stack.enter_context(mock.patch.object(HubRun, "adopt", observe_adopt))
+        stack.enter_context(mock.patch.object(Disk, "save", observe_save))
+        self.clock.spawn(partial(self._run_commands, root))
+
+    def _run_commands(self, root):
+        """Run the milestone command for as long as each hub lives."""
+        while not self.ended:
+            hub = self.clock.wait_for(lambda: self.deployment.hub)
+            with following(MILESTONES, HubPublisher(root)):
+                self.clock.wait_for(lambda hub=hub: self.deployment.hub is not hub)
 
     def start(self):
         """``begin`` submits the sites."""
@@ -107,6 +157,8 @@ class OperatedSearch(Operator, Search):
             )
             site.running = False
             self.note(f"island {number} ends with step {site.checkpoint_step} saved: {reason}")
+            if reason == "done" and has_pending_request(site.home):
+                continue  # the job has finished just as the rollback was requested
             if reason == "done" and self.chains.get(number) is chain:
                 self._require_a_final_model(site)
                 del self.chains[number]
@@ -126,13 +178,15 @@ class OperatedSearch(Operator, Search):
             self.delete_folder(site)
         self.finals, self.shown = {}, {}
         self.is_purged = False
+        self.forget_undos()
         self.submit(*self.sites)
 
-    def purge(self):
-        site = self.rng.choice(self.sites)
+    def purge(self, site=None):
+        site = site or self.rng.choice(self.sites)
         self.note(f"the folder of island {site.island.id} is purged")
         self._stop(site)
         self.delete_folder(site)
+        self.lose_requests(site)
         self.is_purged = True
 
     def lower_budget(self):
@@ -190,8 +244,42 @@ class OperatedSearch(Operator, Search):
         generation = self.state.generation
         self.deployment.roll_back()
         self.clock.run(LIMIT_S, lambda: self.state.generation > generation)
-        self.is_purged = False  # the totals fall again as each island follows
         self.submit(*self.rng.choice([self.sites, [self.rng.choice(self.sites)]]))
+
+    def undo(self):
+        """Roll back in mid-run, at the hub or at a site that trains or is between two jobs, often after an amendment."""
+        rng = self.undo_rng
+        site = rng.choice(self.sites)
+        if rng.random() < 0.6:
+            applied = len(self.applied)
+            self._amend_rate(rng.choice([site, rng.choice(self.sites)]), rng.uniform(2, 5))
+            self.run(4 * JOB_S, lambda: len(self.applied) > applied or self._has_ended())
+        for other in self.sites:
+            if rng.random() < 0.4:
+                self.clock.at(
+                    self.clock.now + rng.choice([60, 300]), self._end_job(other, crash=rng.random() < 0.3)
+                )
+        self.run(rng.choice([0, 40]), self._has_ended)
+        undos = len(self.undos)
+        if rng.random() < 0.4:
+            self.note("the run is rolled back at the hub")
+            self.deployment.roll_back()
+            self.run(4 * JOB_S, lambda: len(self.undos) > undos)
+        else:
+            self.roll_back_at(site)
+        if len(self.undos) == undos:
+            return
+        self.submit(*self.sites)
+        if self.allowed("purge") and rng.random() < 0.3:
+            self.run(rng.choice([0, 60, 200]), bool)
+            self.purge(site)
+
+    def _amend_rate(self, site, factor):
+        self.note(f"the learning rate is amended by {factor:.2f}")
+        if site.home.exists() and self.undo_rng.random() < 0.7:
+            self.ask_for(site, {LR_SCALE: factor})
+        else:
+            self.deployment.amend({LR_SCALE: factor})
 
     # ---- the search ------------------------------------------------------------------------------------------------
 
@@ -199,7 +287,10 @@ class OperatedSearch(Operator, Search):
         self.begin()
         self.run(LIMIT_S, lambda: self.history.merges)
         during = self.allowed(*DURING)
-        for name in self.rng.choices(during, k=4) if during else ():
+        names = self.rng.choices(during, k=4) if during else []
+        for _ in range(self.undo_rng.choice([0, 1, 1, 2]) if self.allowed("undo") else 0):
+            names.insert(self.undo_rng.randint(0, 2), "undo")
+        for name in names:
             self.run(self.rng.uniform(0, self.tokens / 2), self._has_ended)
             if not self._has_ended():
                 getattr(self, name)()
@@ -252,7 +343,8 @@ class OperatedSearch(Operator, Search):
             for who, row in rows.items()
             for key in ("tokens_trained", "tokens_merged", "tokens_lost")
         }
-        for (who, key), before in self.shown.items() if self.is_purged else ():
+        # The totals fall again as each island follows a rollback.
+        for (who, key), before in self.shown.items() if self.is_purged and not self.undos else ():
             now = shown.get((who, key), 0)
             # Each island's account is rounded.
             slack = len(self.sites) if (who, key) == ("the run", "tokens_merged") else 1
@@ -282,6 +374,12 @@ class OperatedSearch(Operator, Search):
         interval = len(self.sites) * self.config.sync_every
         assert state.merged_tokens >= budget - interval, "the budget is not spent"
         self.require_audit()
+        self.require_undone(state.describe())
+        publisher = HubPublisher(self.folder / "hub")
+        for _ in range(100):
+            if publisher.waiting(progress_in(publisher.folder) or Progress()):
+                self.clock.run(LOOK_S)
+        self.require_published_last(state.describe())
 
     def require_audit(self):
         folders = [site.folder for site in self.sites if site.folder.exists()]

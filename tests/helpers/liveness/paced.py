@@ -19,11 +19,13 @@ SLOWNESS = (0.4, 0.4, 0.5, 0.7, 1, 1.3, 2, 4)
 class PacedCampaign(Campaign):
     """``shape`` has further [semi_sync] settings."""
 
+    apply = "overwrite"
+
     def __init__(self, stack, folder, rng, islands, tokens, shape=None, **lighthouse):
         super().__init__(stack, folder, rng, 0, tokens, **lighthouse)
         shape = shape or dict(zip(("fragments", "overlap"), rng.choice(SHAPES), strict=True))
         self.config = replace(
-            self.config, num_islands=islands, apply="overwrite", **{"keep_pace": True} | shape
+            self.config, num_islands=islands, apply=self.apply, **{"keep_pace": True} | shape
         )
         self.log = [f"{islands} islands, {shape}"]
         for _ in range(islands):
