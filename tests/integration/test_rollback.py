@@ -222,7 +222,7 @@ def test_over_gloo_the_discarded_history_does_not_start_without_the_rolled_back_
     sites[1].job(lambda: sites[1].step >= 34)
     assert rollback(sites[0].folder, "--to", 16) == 0
     job.result(HANG_S)
-    with pytest.raises(Resumable, match="for island 0, which last had the run's newest model"):
+    with pytest.raises(Resumable, match="for island 0, which has the run's model since the rollback"):
         sites[1].job(patience_s=2.0)
     for job in [pool.submit(site.job) for site in sites]:
         job.result(HANG_S)

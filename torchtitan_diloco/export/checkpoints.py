@@ -32,6 +32,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.ownership import STATE, owner_of
 from torchtitan_diloco.island import frozen
+from torchtitan_diloco.net.rollbacks import ask_lighthouse
 from torchtitan_diloco.observe.reading import latest_event, read_state
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.stored import island_folders, load_hub_state
@@ -220,6 +221,7 @@ def stored_states(
         require_expanded(own, ["checkpoint.folder"])
         place = folder / own.checkpoint.folder
         place = place if place.is_dir() else _saved_in(folder) or place
+        ask_lighthouse(own, number, folder, place)
         known = KnownHistory.of(folder, newest_state(place))
         own_checkpoints = _complete_checkpoints(place, number)
         # The newest one stays even if it has lost, since it may be the only model that is left.

@@ -87,3 +87,12 @@ def test_the_queued_publisher_publishes_nothing_after_the_final_model(run):
     assert (
         f"step {', '.join(map(str, discarded))}, which a rollback has discarded" in commands.describe_lack()
     )
+
+
+def test_a_command_at_a_queued_site_hears_of_the_rollback_without_a_job(run):
+    queued, site = run.sites
+    step = roll_back(run, site)
+    job(run, site, 80)
+    run.ask_lighthouse(queued)
+    assert max(one.step for one in queued.island_publisher().usable()) == step
+    assert max(target.step for target in LocalRollback(queued.folder).history().targets) == step

@@ -561,7 +561,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         self.submit(*(other for other in others if other not in self.outdated and not self.finishers))
 
     def _roll_back_at(self, site):
-        self._ask_lighthouse(site)
+        self.ask_lighthouse(site)
         if not self.roll_back_at(site):
             return False
         self.acknowledged = self._not_undone(self.acknowledged)
@@ -608,7 +608,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         self.clock.spawn(run)
         self.clock.run(LIMIT_S, ended.__len__)
 
-    def _ask_lighthouse(self, site):
+    def ask_lighthouse(self, site):
         config = RunConfig()
         config.job.name, config.job.dump_folder = "run", str(site.folder)
         config.semi_sync, config.lighthouse = self.config, self.lighthouse
@@ -621,7 +621,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
                 finish(bool)
 
         self.note(f"`publish` runs at island {site.island.id}")
-        self._ask_lighthouse(site)
+        self.ask_lighthouse(site)
         self._command(site, call)
 
     def has_alert(self, site):
