@@ -350,8 +350,10 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             has_ended = self.finishers or any(self._is_final(each) for each in self.sites)
             # A site that the finished run never knew cannot tell a repetition from being late. The run starts without it.
             is_late = not site.took_part and not self._is_needed_to_begin(site)
-            is_unknown = is_unknown or any(undo.told_at is None for undo in self.undos[-1:])
-            is_excused = is_unknown or is_late or self.needs_person or site in self.outdated
+            is_only_requested = any(undo.told_at is None for undo in self.undos[-1:])
+            is_excused = (
+                is_unknown or is_only_requested or is_late or self.needs_person or site in self.outdated
+            )
             assert has_ended or is_excused, f"an old end stops island {number}"
         elif reason == OUT_OF_DATA:
             self.out_of_data[number] = self.clock.now
@@ -359,10 +361,12 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             return False
         elif generation_of(site.saved_state) < self.generation:
             told_at = self.undos[-1].told_at
-            assert (
-                told_at is None or told_at > site.process.started or self.calm_since > site.process.started
-            ), f"island {number} finishes with a discarded sync in its model"
-            self.needs_person = True  # it has finished before it could hear of the rollback
+            has_started_earlier = told_at is None or told_at > site.process.started
+            is_cut_off = (
+                self.calm_since > site.process.started
+            )  # a fault may have hidden the marks from its job
+            assert has_started_earlier or is_cut_off, f"island {number} finishes with a discarded sync"
+            self.needs_person = True
             return site is not self.undos[-1].site
         elif self._asks_for_more(site):  # the job has missed the edit
             self.finishers.append(site)
