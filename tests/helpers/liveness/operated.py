@@ -297,7 +297,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
 
         Its file alone asks for more than the final model has, the Lighthouse was down at the end, or see ``needs_person``.
         """
-        if "all others are discarded" in message and self.undos:
+        if "oldest checkpoint anyway" in message and self.undos:
             self._continue_discarded(site)
         if self.finishers and "cancel this site's jobs" in message:
             self.note(f"the chain of island {site.island.id} is cancelled")
