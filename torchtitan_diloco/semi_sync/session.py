@@ -119,12 +119,17 @@ class Session:
                 step = clock.amended(self.state.amendments).due(self.state.slot - 1)
                 finished = False
                 was_member = self._is_rejoining
+            held = self.state.lineage
             try:
                 return self._join(
                     clock.amended(self.state.amendments), step, finished=finished, was_member=was_member
                 )
             except LineageSuperseded as reason:  # the run has changed its history during the join
                 self.disconnect(str(reason))
+            if (
+                self.state.lineage != held
+            ):  # the island may now have to start the run from what it has downloaded
+                step = clock.amended(self.state.amendments).due(self.state.slot - 1)
 
     def _join(self, clock: SlotClock, step: int, *, finished: bool, was_member: bool) -> Joined:
         setup = self._setup
