@@ -12,7 +12,7 @@ import torch
 
 from torchtitan_diloco.outer import rollback
 from torchtitan_diloco.outer.amendments import Amendment, Changes, adopt, in_order
-from torchtitan_diloco.outer.budget import AgreedBudget, ending, is_spent, merged_tokens
+from torchtitan_diloco.outer.budget import AgreedBudget, ending, highest_budget, is_spent, merged_tokens
 from torchtitan_diloco.outer.buffers import is_averaged, split_at
 from torchtitan_diloco.outer.data_assignment import Holds, split
 from torchtitan_diloco.outer.description import (
@@ -595,7 +595,9 @@ def is_over(run: Mapping[str, Any], clock: SlotClock | None) -> bool:
 def keeps_own(mine: Mapping[str, Any], theirs: Mapping[str, Any], clock: SlotClock | None) -> bool:
     """Return whether a newcomer's history takes precedence, so that it keeps it instead of loading the run's."""
     is_rolled_back = generation_of(mine) > generation_of(theirs)
-    return is_rolled_back or (has_more(mine, theirs) and not is_over(theirs, clock))
+    # A site whose file still has the earlier budget serves the earlier final model.
+    is_lengthened = highest_budget(agreed_in(mine)) > highest_budget(agreed_in(theirs))
+    return is_rolled_back or (has_more(mine, theirs) and (is_lengthened or not is_over(theirs, clock)))
 
 
 def to_hold(

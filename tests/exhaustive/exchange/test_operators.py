@@ -34,6 +34,7 @@ REGRESSIONS = (
     89,  # only the discarded history has adopted a request from after the rollback, whose site is purged
     1029,  # the last member is purged, and the other islands never run all at once
     1032,  # a new site overtakes from the state that its interrupted join has downloaded
+    1130,  # a finished site serves its model to one whose history has a higher budget than its file
     2015,  # an island finishes a rolled-back run while it is cut off, and only its next job can mark that end
     3105,  # an island has sent later slots ahead when its history loses
     133036,  # every site of a rolled-back run is purged

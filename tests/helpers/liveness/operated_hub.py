@@ -169,6 +169,8 @@ class OperatedSearch(Operator, Undoing, Search):
         for site in sites:
             self.deployment.kill(site)
         self.clock.run(0.1)
+        if started := [site for site in sites if site.running]:  # its next job has begun meanwhile
+            self._stop(*started)
 
     # ---- what an operator does -------------------------------------------------------------------------------------
 
