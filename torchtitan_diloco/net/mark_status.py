@@ -86,6 +86,7 @@ def marked_reports(
     for island, mark in latest.items():
         heard_s = _heartbeat_age(island, ages or {})
         summary = Summary(origin=mark.sent, site=rows[island]["site"] or None, state="stopped")
+        summary.is_chain_stopped = mark.left_for == "pause"
         summary.budget = status["token_budget"] and (status["token_budget"], mark.tokens)
         report = reports[island] = IslandReport(summary, min(mark_ages[island], heard_s))
         if status["is_finished"]:
@@ -99,7 +100,7 @@ def marked_reports(
             report.delay_s = MARK_DELAY_S
         elif report.quiet_s < LEASE_S and not (mark.has_left and mark_ages[island] < LEASE_S):
             summary.state = "training" if island in training else "waiting"
-        elif island in training:
+        elif island in training or mark.left_for == "failure":
             summary.state = "down"
     return reports
 
@@ -145,7 +146,7 @@ def _state(mark: Mark | None) -> str:
     if mark.has_no_data:
         return "out of data"
     if mark.has_left or mark.ended:
-        return "stopped"
+        return {"failure": "down", "pause": "paused"}.get(mark.left_for, "stopped")
     return "training" if mark.since else "waiting"
 
 

@@ -48,6 +48,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         has_no_data: Whether its loader has ended, so that it trains no more.
         rollbacks: The ``Rollback.brief`` of those that it has followed or heard of. They outlast the island's model.
         fallback: If it waits with a discarded model, the committed tokens of its longest snapshot that survives.
+        left_for: With ``has_left``, "failure" after an error, and "pause" if the operator has stopped its chain.
     """
 
     island: int
@@ -71,6 +72,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     has_no_data: bool = False
     rollbacks: tuple[Rollback, ...] = ()
     fallback: int | None = None
+    left_for: str = ""
 
     @property
     def is_empty(self) -> bool:

@@ -88,10 +88,14 @@ def test_check_reports_a_site_without_data_until_the_run_has_finished(command):
         (None, 3, "needs attention"),
         ("", 23, "waiting (no island is running)"),
         ("", 25, "needs attention"),
+        ("pause", 500, "waiting (paused)"),
+        ("failure", 0.1, "needs attention"),
     ],
 )
 def test_the_marks_are_judged_like_events(command, left_for, hours, verdict):
-    last = replace(AHEAD, sent=time.time() - hours * HOUR, has_left=left_for is not None)
+    last = replace(
+        AHEAD, sent=time.time() - hours * HOUR, has_left=left_for is not None, left_for=left_for or ""
+    )
     assert command("status run.toml", last).startswith(f"run: {verdict}")
     is_alarm = verdict == "needs attention"
     assert (

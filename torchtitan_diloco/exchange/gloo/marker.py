@@ -20,6 +20,7 @@ from torchtitan_diloco.net.mark_queries import (
     with_news,
 )
 from torchtitan_diloco.net.run_marks import Mark, name_digest, of_token, parse, replica_ids, spell
+from torchtitan_diloco.observe.chain_record import is_chain_stopped
 from torchtitan_diloco.observe.run_news import News, read_news, store_news
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.origin import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
@@ -217,8 +218,9 @@ class Marker:
             self._send(mark)
         return mark
 
-    def mark_departure(self, *, has_finished: bool) -> None:
+    def mark_departure(self, reason: str) -> None:
         """Mark where a running island stops. Call before the departure is announced, when waiting peers read the marks."""
+        has_finished = reason == "done"
         if has_finished and not self._hello.finished:
             self.note_join()  # a command may have seen a peer's end just before this island's
         # The end is worth a try during an outage, which may be over since the last heartbeat.
@@ -229,7 +231,9 @@ class Marker:
             if not (self._hello.finished and self._hello.island in self.finished_islands()):
                 self._send(replace(self._describe(ended=time.time()), takeovers=self._takeovers))
         elif self._is_needed and self._since:
-            self._send(replace(self._describe(self._since), has_left=True))
+            is_paused = self._hello.folder is not None and is_chain_stopped(self._hello.folder)
+            left_for = reason if reason == "failure" else "pause" if is_paused else ""
+            self._send(replace(self._describe(self._since), has_left=True, left_for=left_for))
 
     def _describe(self, since: float = 0.0, ended: float = 0.0) -> Mark:
         origin = self.origin or UNKNOWN

@@ -243,7 +243,7 @@ class GlooTransport(Transport):
             elif reason == "done":
                 warning = self._states.finish()
             # A job that is still queued finds no peer, and learns from this mark how far the run has come.
-            self._connection.marker.mark_departure(has_finished=reason == "done")
+            self._connection.marker.mark_departure(reason)
         returns_soon = reason in ("failure", "rollback")
         self._connection.close("lost" if returns_soon else "left")
         self._left = True
