@@ -32,13 +32,12 @@ class RateTrial:
 
     def add(self, step: int, rate: float, interval: int) -> None:
         """Record the learning rate of a step."""
-        if not self.steps_left and self.step:
-            # The run's warm-up has gone on during the steps that the island has skipped.
-            self.peak *= max(1.0, (step - 1) / self.step)
+        # The run's warm-up has gone on during any steps that the island has skipped.
+        warm_up = max(1.0, (step - 1) / max(1, self.step))
         self.step = step
         if self.steps_left:
             self.steps_left -= 1
-        elif 0 < RATE_JUMP * self.peak < rate:
+        elif 0 < RATE_JUMP * warm_up * self.peak < rate:
             self.steps_left = INTERVALS * interval
         if not self.steps_left:
             self.peak = max(self.peak, rate)

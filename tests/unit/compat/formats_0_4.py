@@ -205,7 +205,7 @@ def metric_history() -> dict[int, Any]:
 
 
 def job_starts() -> dict[str, Any]:
-    return asdict(progress.read_progress(Path(), scenario.CHECKPOINT.parent, "102"))
+    return asdict(progress.read_progress(Path("starts"), scenario.CHECKPOINT.parent, "102"))
 
 
 def site_folders() -> dict[str, Any]:

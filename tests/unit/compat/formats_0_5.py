@@ -96,7 +96,7 @@ def token_digests() -> dict[str, str]:
 
 
 def wait_for_the_hub() -> dict[str, Any]:
-    waits = progress.read_progress(Path("waited"), scenario.CHECKPOINT.parent, "102")
+    waits = progress.read_progress(Path("waited/starts"), scenario.CHECKPOINT.parent, "102")
     return {"state": asdict(read_state(Path("waited"))), "starts": asdict(waits)}
 
 
