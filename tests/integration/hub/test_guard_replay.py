@@ -12,7 +12,9 @@ from harness.hub_islands import together
 from harness.threaded_run import serving
 from tests.helpers.decoupled import config_of
 from tests.integration.hub.test_decoupled import Island, finish, train
-from torchtitan_diloco.observe.tape import read_script
+from torchtitan_diloco.observe.requests import ask
+from torchtitan_diloco.observe.tape import read_script, read_tape
+from torchtitan_diloco.outer.amendments import LR_SCALE
 from torchtitan_diloco.semi_sync.methods.decoupled import gateway
 
 
@@ -67,3 +69,15 @@ def test_a_replay_repeats_a_long_first_step_and_a_probation(tmp_path, monkeypatc
         del fields["guard_slots"]
         tape.write_text("\n".join([json.dumps(fields), *lines, ""]))
     assert torch.equal(final_model(tmp_path / "again", str(first)), recorded)
+
+
+def test_a_replay_takes_a_correction_in_the_recorded_turns(tmp_path):
+    def corrections(run):
+        return [(each["turn"], each["lr_scale"]) for each in read_tape(run, 1) if each["kind"] == "correct"]
+
+    first, again = tmp_path / "first", tmp_path / "again"
+    (first / "island-1").mkdir(parents=True)
+    ask(first / "island-1", "1", {LR_SCALE: 0.5})
+    recorded = final_model(first)
+    assert torch.equal(final_model(again, str(first)), recorded)
+    assert corrections(again) == corrections(first) != []

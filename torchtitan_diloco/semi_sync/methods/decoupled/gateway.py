@@ -339,10 +339,13 @@ class Gateway:
         return self.loop.live_config.wanted(slot, self.loop.clock, self.loop.data.sources())
 
     def find_correction(self, than: float) -> float:
-        """Call ``corrections.lower_scale``, and record a result on the tape."""
-        if scale := lower_scale(self.loop, than):
+        """Return the result of ``lower_scale``, and record it on the tape."""
+        if scale := self.lower_scale(than):
             self.tape.write("correct", self._step, lr_scale=scale)
         return scale
+
+    def lower_scale(self, than: float) -> float:
+        return lower_scale(self.loop, than)
 
     def _staleness(self, index: int) -> int:
         return self.outer.states[index].version - self._bases[index]

@@ -78,7 +78,7 @@ class ReplayGateway(Gateway):
         )
         return dict(sent["asked"]) | dict(next(consumers, {}).get("asked", {}))
 
-    def find_correction(self, than: float) -> float:
+    def lower_scale(self, than: float) -> float:
         return next((line["lr_scale"] for line in self._recorded("correct")), 0.0)
 
     def record(self, replayed: Replayed, step: int) -> None:
