@@ -1,5 +1,6 @@
 """`torchtitan-diloco status FILE` on a machine where no island of a run over gloo has trained."""
 
+import math
 import os
 import time
 from contextlib import suppress
@@ -21,6 +22,8 @@ from torchtitan_diloco.observe.summary.stored import LIGHTHOUSE_ALERT
 from torchtitan_diloco.observe.views.status import run_status
 
 TIMEOUT_S = 5.0
+POLL_S = 300.0
+"""The time between two readings for --watch and --serve. The Lighthouse's page grows with the run's age."""
 
 
 def config_of(run: str) -> RunConfig | None:
@@ -46,12 +49,27 @@ def _has_address(config: RunConfig) -> bool:
     return bool(config.lighthouse.address) and not is_placeholder
 
 
-def kept_marks(config: RunConfig) -> tuple[dict[str, Any], Run] | None:
-    """Like ``read_marks``, if `lighthouse` has stored marks here."""
-    with suppress(UserError, OSError):  # the marks only add to what an island's folder shows
-        if commits_among_peers(config) and MarkKeeper(run_folder(config)).load():
-            return read_marks(config)
-    return None
+class KeptMarks:
+    """The marks that `lighthouse` has stored on a host that also has an island's folder.
+
+    Attributes:
+        status: That of ``read_marks`` at the latest reading; empty if there are no marks here.
+    """
+
+    def __init__(self, config: RunConfig | None) -> None:
+        self._config = config if config and commits_among_peers(config) else None
+        self._run = Run("")
+        self._read_at = -math.inf
+        self.status: dict[str, Any] = {}
+
+    def current(self) -> Run:
+        """Return the run as the marks describe it, at most ``POLL_S`` ago."""
+        if self._config and time.monotonic() - self._read_at >= POLL_S:
+            self._read_at = time.monotonic()
+            with suppress(UserError, OSError):  # the marks only add to what an island's folder shows
+                if MarkKeeper(run_folder(self._config)).load():
+                    self.status, self._run = read_marks(self._config)
+        return self._run
 
 
 def read_marks(config: RunConfig) -> tuple[dict[str, Any], Run]:
@@ -76,4 +94,10 @@ def read_marks(config: RunConfig) -> tuple[dict[str, Any], Run]:
     with suppress(OSError):
         run.lighthouse_alert = (folder / LIGHTHOUSE_ALERT).read_text(errors="replace")
     judged = run_status(run)
-    return status | {"alerts": judged["alerts"], "verdict": judged["verdict"]}, run
+    warnings = []
+    if ages is None and _has_address(config) and not status["is_finished"]:
+        warnings.append(
+            f"no Lighthouse answers at lighthouse.address = {config.lighthouse.address}, so the sites are judged only "
+            "by their marks; check that it is running"
+        )
+    return status | {"alerts": judged["alerts"], "verdict": judged["verdict"], "warnings": warnings}, run

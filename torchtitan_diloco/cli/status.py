@@ -14,7 +14,7 @@ from torchtitan_diloco.cli.arguments import (
     Parser,
     shown,
 )
-from torchtitan_diloco.cli.lighthouse_status import config_of, kept_marks, read_marks, remote_gloo_run
+from torchtitan_diloco.cli.lighthouse_status import KeptMarks, config_of, read_marks, remote_gloo_run
 from torchtitan_diloco.cli.sources import SourceOptions
 from torchtitan_diloco.errors import EXIT_FAILED, UserError
 from torchtitan_diloco.net.mark_status import COLUMNS, marks_lines
@@ -42,7 +42,7 @@ class Status(SourceOptions):
     ignore: Annotated[tuple[str, ...], shown("KIND...", "none")] = ()
     """The kinds of alert that --check ignores."""
     watch: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Refresh until all islands are done or Ctrl-C is pressed."""
+    """Refresh until the run has finished or Ctrl-C is pressed."""
     json: tyro.conf.FlagCreatePairsOff[bool] = False
     """Print the status as a JSON object. With --watch, print one object per line."""
     serve: tyro.conf.FlagCreatePairsOff[bool] = False
@@ -76,14 +76,13 @@ def main(argv: list[str]) -> int:
         return show_marks(read_marks(config)[0], options)
     config = config_of(options.run)
     read_events = options.open_together(runs)
-    # The Lighthouse's page grows with the run's age, so it is not polled.
-    kept = kept_marks(config) if config and not (options.watch or options.serve) else None
+    marks = KeptMarks(config)
 
     def read() -> Run:
         run = read_events()
         if config:
             run.set_limits(config.alerts)
-        run.marked = kept[1].islands if kept else {}
+        run.marked = marks.current().islands
         return run
 
     first = run_status(read())
@@ -98,9 +97,9 @@ def main(argv: list[str]) -> int:
                 print(json.dumps(status), flush=True)
         else:
             show(updates, in_place=options.watch and sys.stdout.isatty(), details=options.details)
-            if kept:
+            if marks.status and not options.watch:
                 print()
-                print_marks(kept[0])
+                print_marks(marks.status)
     return 0
 
 
@@ -131,6 +130,8 @@ def print_marks(status: dict[str, Any]) -> None:
     console.print(*grids(COLUMNS, status["islands"], console.width), "", sep="\n")
     for line in marks_lines(status):
         print(printable(line))
+    for warning in status["warnings"]:
+        print(printable(f"warning: {warning}"))
 
 
 def check(status: dict[str, Any], options: Status) -> int:
@@ -149,7 +150,7 @@ def check(status: dict[str, Any], options: Status) -> int:
 def follow(status: dict[str, Any], read: Callable[[], Run], interval_s: float) -> Iterator[dict[str, Any]]:
     """Yield updates until the run is done. During an outage, repeat the last one with a warning."""
     yield status
-    while {row["state"] for row in status["islands"]} - {"retired", "out of data"} != {"done"}:
+    while not status["finished"]:
         sleep(interval_s)
         try:
             status = run_status(read())

@@ -123,6 +123,34 @@ def test_the_heartbeats_tell_a_killed_site_from_one_that_has_not_marked_for_long
         server.shutdown()
 
 
+@pytest.mark.parametrize("tokens, verdict", [(9000, "finished, 100%"), (100, "needs attention (site_gone)")])
+def test_the_hosts_own_site_needs_no_job_once_another_has_finished_the_run(command, tokens, verdict):
+    log = EventLog(0, 3, time.time() - HOUR).start(method="diloco", jobs_left=0).join().train(10)
+    log.event("drain", reason="SIGUSR1", is_planned=True).write(Path("outputs/run"))
+    end = Mark(1, 5, standing=200, ended=3.0, sent=time.time(), tokens=tokens)
+    assert command("status run.toml", BEHIND, end).startswith(f"run: {verdict}")
+    command("status run.toml --check", code=tokens < 9000)
+
+
+def test_a_lasting_view_follows_the_marks_of_the_other_sites(command, monkeypatch):
+    log = EventLog(0, 3, time.time() - 60).start(method="diloco", jobs_left=2).join().train(10)
+    log.event("drain", reason="SIGUSR1", is_planned=True).write(Path("outputs/run"))
+    ends = [Mark(1, 6, standing=200, ended=3.0, sent=time.time(), tokens=9000)]
+
+    def finish(_):
+        MarkKeeper(Path("outputs/run")).keep([spell(name_digest("run"), [ends.pop()])])
+
+    monkeypatch.setattr("torchtitan_diloco.cli.status.sleep", finish)
+    monkeypatch.setattr("torchtitan_diloco.cli.lighthouse_status.POLL_S", 0.0)
+    said = command("status run.toml --watch", replace(AHEAD, sent=time.time() - 72 * HOUR))
+    assert said.startswith("run: needs attention (site_gone)") and "run: finished, 100%" in said
+
+
+def test_a_lighthouse_that_does_not_answer_is_named_until_the_run_has_finished(command):
+    assert "warning: no Lighthouse answers" in command("status run.toml", replace(AHEAD, sent=time.time()))
+    assert "warning" not in command("status run.toml", Mark(1, 5, standing=200, ended=3.0))
+
+
 def test_check_reports_a_failed_thread(command):
     assert command("status run.toml --check", AHEAD) == ""
     Path("outputs/run/lighthouse.alert").write_text("OSError")

@@ -133,6 +133,35 @@ def test_a_paused_site_is_healthy_and_its_queue_time_counts_from_its_submission(
         assert len(run_status(later)["alerts"]) == count
 
 
+def test_a_site_may_wait_for_its_first_job_as_for_any_other():
+    FOLDER.mkdir(parents=True)
+    record_chain(FOLDER, pending=4, running=0, limits=AlertsConfig(queue_s=3 * DAY))
+
+    def alerts_after(days):
+        status = run_status(RunFolder(RUN, now=lambda: time.time() + days * DAY).read())
+        return [(alert["kind"], alert["island"]) for alert in status["alerts"]]
+
+    assert judged() == [] and dispatch(["status", str(RUN)]) == dispatch(["report", str(RUN)]) == 0
+    assert (alerts_after(2), alerts_after(4)) == ([], GONE)
+    record_chain(FOLDER, pending=0, running=0)
+    assert alerts_after(4) == []
+
+
+@pytest.mark.parametrize("other", [None, "queued", "killed"])
+def test_a_watch_ends_with_the_run_although_an_island_is_away(other, monkeypatch):
+    monkeypatch.setattr("torchtitan_diloco.cli.status.sleep", lambda _: pytest.fail("it is still watching"))
+    judged(peer().event("end"), *([CASES[other][0]()] if other else []))
+    assert dispatch(["status", str(RUN), "--watch"]) == 0
+
+
+def test_the_lighthouses_alert_shows_among_the_folders_of_several_sites(capsys):
+    peer().write(Path("a/run"))
+    job(0).write(Path("b/run"))
+    Path("b/run/lighthouse.alert").write_text("OSError")
+    assert dispatch(["status", "a/run", "b/run", "--check"]) == 1
+    assert "the Lighthouse: OSError" in capsys.readouterr().out
+
+
 def test_a_cancellation_does_not_excuse_a_later_job():
     log = drained(job(DAY))
     log.write(RUN)

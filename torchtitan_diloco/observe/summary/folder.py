@@ -6,15 +6,16 @@ import re
 import threading
 import time
 import tomllib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.chain_record import is_chain_stopped, read_chain
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.island_log import IslandLog
-from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run
+from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run, Summary
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
 from torchtitan_diloco.observe.summary.stored import (
     LIGHTHOUSE_ALERT,
@@ -49,7 +50,7 @@ class RunFolder:
                 # The hub's copy may have the history of a log that the island has lost.
                 report = log.report(now)
                 stored[i] = stored[i].followed_by(now, report) if i in stored else Received(now, report)
-            islands = {i: received.aged(now) for i, received in stored.items()}
+            islands = dict(self._awaited(now)) | {i: received.aged(now) for i, received in stored.items()}
         except OSError as error:
             raise UserError(f"{error.filename or self._path} cannot be read: {error.strerror}") from None
         path = self._path.resolve()
@@ -67,6 +68,17 @@ class RunFolder:
         if not run.islands:
             raise NotARun(f"{self._path} has no island-N/events.jsonl; {self._remedy()}")
         return run
+
+    def _awaited(self, now: float) -> Iterator[tuple[int, IslandReport]]:
+        """Yield the islands that were submitted here, and whose first job has not written an event."""
+        for island, folder in by_island(self._path):
+            chain = read_chain(folder)
+            if island not in self._logs and chain.at:
+                is_paused = is_chain_stopped(folder)
+                reason = "paused before its first job" if is_paused else "its first job has not started"
+                summary = Summary(state="stopped", reason=reason, is_chain_stopped=is_paused)
+                queued_s = max(1.0, now - chain.at)
+                yield island, IslandReport(summary, queued_s=queued_s, queue_s=chain.queue_s)
 
     def _remedy(self) -> str:
         if os.path.exists(self._path):
@@ -123,6 +135,7 @@ def combine(views: Sequence[Run]) -> Run:
     run.hub = max(filter(None, (view.hub for view in views)), key=lambda hub: hub.at, default=None)
     states = filter(None, (view.hub_state for view in views))
     run.hub_state = max(states, key=lambda state: state.at, default=None)
+    run.lighthouse_alert = max((view.lighthouse_alert for view in views), default="")
     run.expect()
     apply_rollbacks(run)
     mark_retired(run)

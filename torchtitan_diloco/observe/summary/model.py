@@ -371,7 +371,7 @@ class Run(Struct):
 
     Attributes:
         lighthouse_alert: The failure of a thread in the Lighthouse, if that shares the run's folder.
-        marked: The islands as that Lighthouse knows them. Only alerts use them, for the islands without events here.
+        marked: The islands as that Lighthouse knows them. They add the run's end, and alerts about the other sites.
     """
 
     name: str

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.budget import budget_fields
-from torchtitan_diloco.observe.views.states import advancing, is_finished
+from torchtitan_diloco.observe.views.states import advancing, is_finished, running
 from torchtitan_diloco.observe.views.steps import step_fields
 from torchtitan_diloco.observe.views.tables import short_count
 
@@ -18,6 +18,8 @@ class Completion(NamedTuple):
 
 
 def completion_of(run: Run) -> Completion:
+    if _has_ended_elsewhere(run):
+        return completion_of(Run(run.name, run.marked))
     budget = budget_fields(run)
     if total := budget["budget_tokens"]:
         done = min(total, budget["budget_merged"])
@@ -37,4 +39,13 @@ def completion_of(run: Run) -> Completion:
 def has_ended(run: Run) -> bool:
     """Like ``is_finished``, but a site that leaves its queue only to fetch the final model does not reopen the run."""
     is_any_done = any(one.state == "done" for one in run.summaries().values())
-    return is_any_done and (is_finished(run) or completion_of(run).share == 1)
+    has_ended_here = is_any_done and (is_finished(run) or completion_of(run).share == 1)
+    return has_ended_here or _has_ended_elsewhere(run)
+
+
+def _has_ended_elsewhere(run: Run) -> bool:
+    """Whether the Lighthouse on this host knows of an end that the islands here have missed."""
+    marked = Run(run.name, run.marked)
+    if not is_finished(marked) or is_finished(run) or running(run):
+        return False
+    return completion_of(marked).share in (None, 1)  # or else the file has extended the run

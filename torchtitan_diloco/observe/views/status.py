@@ -8,12 +8,13 @@ from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, IslandReport
 from torchtitan_diloco.observe.summary.series import Timeline
 from torchtitan_diloco.observe.views import budget, held_out, tokens
 from torchtitan_diloco.observe.views.alerts import alerts_of, find_alerts
+from torchtitan_diloco.observe.views.completion import has_ended
 from torchtitan_diloco.observe.views.node_hours import node_fields
 from torchtitan_diloco.observe.views.shares import RecentMerges
 from torchtitan_diloco.observe.views.states import (
     has_speed,
-    is_finished,
     job_ended_at,
+    running,
     state_of,
     tokens_per_s,
     unmerged_s,
@@ -78,7 +79,7 @@ def run_status(run: Run) -> dict[str, Any]:
     status = {
         "run": run.name,
         "method": run.method or None,
-        "finished": is_finished(run),
+        "finished": has_ended(run) and not running(run),
         "rolled_back_to": rollbacks[max(rollbacks)] if rollbacks else None,
         "hub_version": run.hub_version,
         "last_slot": hub.last_slot if (hub := run.current_hub_state()) else recent.last_slot,
@@ -174,7 +175,7 @@ def _notes(run: Run, recent: RecentMerges) -> list[str]:
 
 def headline(status: Row, *, with_progress: bool = True) -> str:
     """Describe the run's totals. Below the verdict, its progress would be a repetition."""
-    running = sum(row["state"] in ACTIVE for row in status["islands"])
+    active = sum(row["state"] in ACTIVE for row in status["islands"])
     retired = sum(row["state"] == "retired" for row in status["islands"])
     skipped = sum(row.get("skipped_steps") or 0 for row in status["islands"])
     # Only a hub hears from all sites.
@@ -185,7 +186,7 @@ def headline(status: Row, *, with_progress: bool = True) -> str:
     beside = "" if useful in (None, status.get("tokens_merged")) else f" ({useful:,} useful)"
     parts = [
         status["method"],
-        ending if status.get("finished") else f"{running} of {islands} running",
+        ending if status.get("finished") else f"{active} of {islands} running",
         f"{retired} retired" if retired else "",
         "" if status["last_slot"] is None else f"slot {status['last_slot']:,}",
         f"{status['tokens']:,} tokens"
