@@ -10,6 +10,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.hf.backend import Adapter, model_config
 from torchtitan_diloco.titan.hf.building import Fields, brief
 from torchtitan_diloco.titan.hf.shrinking import VOCABULARY, WINDOW, completed, random_model, seeded, shrunk
+from torchtitan_diloco.titan.hf.sizes import misfit
 from torchtitan_diloco.titan.hf.structure import OTHER_MODEL, obstacle
 from torchtitan_diloco.titan.version import V05
 from torchtitan_diloco.units import first_names
@@ -33,13 +34,14 @@ def _refusal(text: str) -> str:
         return reason
     try:
         with seeded():
-            (small,) = shrunk(completed(fields))
+            whole = completed(fields)
+            (small,) = shrunk(whole)
             theirs = random_model(small)
             documents = [torch.randint(VOCABULARY, (1, length)) for length in DOCUMENTS]
             cause = _unsupported(theirs, documents) or _difference(small, theirs, documents)
     except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
         cause = f"a shrunk copy of it fails, so it cannot be compared with transformers ({brief(error)})"
-    return cause and f"{cause}; {OTHER_MODEL}"
+    return f"{cause}; {OTHER_MODEL}" if cause else misfit(whole, small)
 
 
 def _unsupported(theirs: Any, documents: list[torch.Tensor]) -> str:
