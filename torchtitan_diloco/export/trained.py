@@ -119,7 +119,7 @@ class TrainedModel:
             dtype,
             add_bos=self.adds_bos(),
             chat=self.identity.get("training.chat_encoding") == "transformers",
-            own_fields=getattr(self.model.architecture, "hf_fields", None),
+            own_fields=getattr(self.model.architecture, "exported_fields", None),
             from_scratch=bool(self._trained_length),
         )
 

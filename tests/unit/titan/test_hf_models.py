@@ -83,6 +83,29 @@ def test_a_mistral_with_layer_types_has_the_windows_that_transformers_loads():
     require_same_step(transformers.AutoModelForCausalLM.from_pretrained("model", attn_implementation="eager"))
 
 
+def test_a_mistral_with_layer_types_that_began_with_0_9_exports_the_windows_of_its_training():
+    write_run("mistral")
+    edit_config(**hf_models.MIXED)
+    train_island("--model.hf_behavior=0.9")
+    assert cli.dispatch(["export", str(RUN), "-o", "export"]) == 0
+    assert hf_models.held_out_loss("export") == pytest.approx(held_out_run.validations(RUN)[4], abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    "family, sizes",
+    [
+        ("helium", {"head_dim": 32}),  # its heads must fill the hidden size
+        ("helium", {"head_dim": 32, "rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}),
+        ("qwen2", {"hidden_size": 48, "num_attention_heads": 3, "num_key_value_heads": 2}),
+    ],
+)
+def test_sizes_that_do_not_fit_each_other_are_refused(family, sizes, capsys):
+    reference = write_run(family, **sizes)
+    with pytest.raises(RuntimeError):
+        reference(torch.zeros(1, 4, dtype=torch.long))
+    assert "correct the sizes in its config.json" in refusal(capsys)
+
+
 def test_a_qwen3_in_the_backend_keeps_the_defaults_of_its_family():
     write_run("qwen3", attention_bias=True)
     fields = json.loads(Path("model/config.json").read_text())

@@ -23,7 +23,7 @@ from torchtitan_diloco.config.schema.shape import FLEX_HEAD_DIM
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.titan.api import ModelSpec
 from torchtitan_diloco.titan.cpu import accelerator_present
-from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values
+from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values, loaded_config
 from torchtitan_diloco.titan.hf.graphs import always_packed
 from torchtitan_diloco.titan.hf.parallel import parallelize_03, parallelize_05
 from torchtitan_diloco.titan.utils import canonical_fqn
@@ -101,6 +101,15 @@ class TransformersModel(HFTransformerModel):
         @property
         def vocab_size(self) -> int:
             return hf_fields.shape(self.hf_fields).vocab_size
+
+        @property
+        def exported_fields(self) -> dict[str, Any]:
+            """The config.json from which ``transformers`` loads the model that trains."""
+            fields = self.hf_fields
+            if self.as_09 and loaded_config(fields).model_type != fields["model_type"]:
+                # Such a run built the declared family. A Mistral ignores layer types, but loads as a Ministral with them.
+                return {name: value for name, value in fields.items() if name != "layer_types"}
+            return fields
 
         def update_from_config(self, **_: Any) -> None:
             """Nothing depends on the trainer's config."""
