@@ -68,6 +68,11 @@ def generate(options: Generate) -> str:
             raise UserError(
                 f"--average, --island and --step: {options.run} is an export of one model; leave them out"
             )
+        if not (options.run / "config.json").is_file():
+            raise UserError(
+                f"RUN: the export {options.run} has no config.json, so transformers cannot load it; give the run's "
+                "folder, or an export with --format hf"
+            )
         if find_spec("transformers") is None:
             raise UserError(f"generate needs transformers; run `{INSTALL_TRANSFORMERS}` in the checkout")
         return _continue(options.run, options)

@@ -7,6 +7,14 @@ import torch
 
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.cli.generate import Generate, generate
+from torchtitan_diloco.errors import UserError
+
+
+@pytest.mark.parametrize("weights", ["model.safetensors", ".metadata"])
+def test_an_export_in_another_format_is_refused_with_the_remedy(weights, tmp_path):
+    (tmp_path / weights).touch()
+    with pytest.raises(UserError, match="give the run's folder, or an export with --format hf"):
+        generate(Generate(run=tmp_path, prompt="A"))
 
 
 @pytest.mark.ci
