@@ -125,8 +125,11 @@ class Corrections:
         advised = 1.0 if scale > 1 else scale / 2
         message = (
             f"the guard rejects its progress, and the likely cause is {suspect}. To go on, run "
-            f"`torchtitan-diloco amend RUN --lr-scale {advised:g}` once, for the hub or at any site, or correct the "
-            f"cause and start the island again ({finding})"
+            f"`torchtitan-diloco amend RUN --lr-scale {advised:g}` once, for the hub or at any site, and start the "
+            f"island again unless its job is queued. If the cause is another, correct it and start the island ({finding})"
         )
+        # A correction that was made at another site reaches the next job only after that site's probation.
+        if loop.session:
+            loop.session.guard.forget_rejections()
         loop.setup.trace.alert(ALL_REJECTED, message)
         loop.setup.drain.request(message, ALL_REJECTED)

@@ -140,3 +140,14 @@ def test_an_island_that_stopped_alone_ends_once_the_others_are_merged_without_it
     assert run.jobs(0, seconds=60) == ["walltime"]
     healthy, faulty = run.jobs(0, 1)
     assert healthy == "done" and faulty.startswith("semi_sync.guard.max_rejections")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", DEFAULTS)
+def test_a_restarted_island_stays_until_another_sites_correction_is_merged(run_of, method):
+    run = run_of(method)
+    mistype(run)
+    assert all("likely cause" in end for end in run.jobs(0, 1))
+    run.amend(1.0, 1)
+    assert run.jobs(0, 1) == ["done"] * 2
+    assert run.scales() == [10.0, 1.0]
