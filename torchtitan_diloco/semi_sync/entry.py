@@ -207,6 +207,7 @@ class Entry:
                 loop.session.guard.roll_back(loop.session.state.slot)
             loop.moments.drop()
             loop.loss_guard.restart()
+            loop.rejected_scale = loop.corrected_scale = 0.0
             loop.rewarm.start(setup.rollback_rewarm_steps)
             loop.data.forget_skipped()
         for index, tokens in enumerate(loop.counters.tokens):

@@ -9,7 +9,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.requests import ask_again, asked, note_offered, take_back, withdraw_undone
-from torchtitan_diloco.outer.amendment_requests import changes_of
+from torchtitan_diloco.outer.amendment_requests import changes_of, describe
 from torchtitan_diloco.outer.amendments import LR_SCALE, WEIGHTS, Amendment, Changes, history
 from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.rollback import Rollback, is_undone
@@ -101,12 +101,14 @@ class LiveConfig:
         surviving = {each.id for each in agreed}
         lost = {name: request for name, request in requests_of(self.agreed).items() if name not in surviving}
         note_offered(folder.parent, lost.keys(), left)  # releases before 1.0 have not recorded that
+        requests = asked(folder) | lost
         withdrawn = withdraw_undone(folder, rollbacks, agreed)
         self._refused |= withdrawn
         later = {name: request for name, request in lost.items() if not is_undone(name, left, rollbacks)}
         ask_again(folder, later, agreed, (), self.generation)  # the site that has made them may be lost
-        for name in sorted(withdrawn | (lost.keys() - asked(folder).keys())):
-            logger.warning("the rollback undoes amendment %s", name)
+        undone = withdrawn | (lost.keys() - asked(folder).keys())
+        for name in sorted(undone):
+            logger.warning("the rollback undoes amendment %s (%s)", name, describe(requests.get(name, {})))
 
     def restore(self, agreed: tuple[Amendment, ...]) -> None:
         """Take a checkpoint's amendments, which were reported when they were adopted."""

@@ -14,6 +14,7 @@ from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.observe.events import ALL_REJECTED, AWAITS_CORRECTION
 from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.outer.amendments import LR_SCALE
+from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
 
 STEPS = 400
 DEFAULTS = ("streaming, defaults", "decoupled, defaults")
@@ -151,3 +152,36 @@ def test_a_restarted_island_stays_until_another_sites_correction_is_merged(run_o
     run.amend(1.0, 1)
     assert run.jobs(0, 1) == ["done"] * 2
     assert run.scales() == [10.0, 1.0]
+
+
+@pytest.mark.slow
+def test_a_rollback_ends_a_correction_that_it_undoes(run_of, caplog):
+    run = run_of(DEFAULTS[0], HEALTHY[:1])
+    network, (site,) = run.network, run.sites
+    mistype(run)
+    scales = set()
+
+    def wait_until(condition):
+        while not condition():
+            network.clock.sleep(0.5)
+
+    def operate():
+        network.clock.sleep(55)
+        state = network.hub.run.state.copy()
+        wait_until(lambda: site.method.rejected_scale)
+        run.amend(0.5, 0)
+        wait_until(lambda: site.method.corrected_scale)
+        network.clock.sleep(3)
+        state.rollbacks = rollbacks_of(rolled_back(state.describe(), 50, ()))
+        network.store.journal.clear()
+        network.hub.roll_back(state)
+        network.changes += 1
+        wait_until(lambda: site.method.rollbacks and site.step < 100)
+        while not site.done:
+            scales.add(site.method.lr_scale())
+            network.clock.sleep(1)
+
+    network.clock.spawn(operate)
+    assert run.jobs(0) == ["done"]
+    assert scales == {1.0}
+    assert f"({LR_SCALE} = 10.0)" in caplog.text and f"({LR_SCALE} = 0.5)" in caplog.text
