@@ -55,7 +55,8 @@ class Corrections:
         """Take a correction that has come while the island was away. Without any news, a requeued job stops again."""
         loop = self._loop
         calls = loop.session_calls
-        is_requeued = bool(os.environ.get(AWAITS_CORRECTION))
+        # The gateway's environment counts, because collectives depend on it.
+        is_requeued = calls.ask(lambda _: bool(os.environ.get(AWAITS_CORRECTION)))
         if is_requeued:
             calls.wait(self._poll_hub)
         self._first_scale = loop.lr_scale()

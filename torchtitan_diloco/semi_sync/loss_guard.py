@@ -313,7 +313,8 @@ class LossGuard:
             self._excess = 0.0
         allowed = -math.inf if self._has_blown_up else self._allowed_rise() - self._excess
         stage = transition(self._stage, self._left.steps, rise, allowed, can_wait=can_wait)
-        if overshoot := self._overshoot(rise, anchors) if stage is Stage.HEALTHY else 0.0:
+        overshoot = self._overshoot(rise, anchors) if stage is Stage.HEALTHY else 0.0
+        if overshoot:
             stage = Stage.REJECTED
         self._add_evidence(rise, stage)
         if self._stage is not Stage.PROBATION:

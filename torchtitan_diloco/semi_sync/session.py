@@ -126,9 +126,8 @@ class Session:
                 )
             except LineageSuperseded as reason:  # the run has changed its history during the join
                 self.disconnect(str(reason))
-            if (
-                self.state.lineage != held
-            ):  # the island may now have to start the run from what it has downloaded
+            # The island may now have to start the run from what it has downloaded.
+            if self.state.lineage != held:
                 step = clock.amended(self.state.amendments).due(self.state.slot - 1)
 
     def _join(self, clock: SlotClock, step: int, *, finished: bool, was_member: bool) -> Joined:
