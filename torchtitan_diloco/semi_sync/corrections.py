@@ -55,7 +55,8 @@ class Corrections:
         """Take a correction that has come while the island was away. Without any news, a requeued job stops again."""
         loop = self._loop
         calls = loop.session_calls
-        is_requeued = bool(os.environ.get(AWAITS_CORRECTION))
+        # The gateway's environment counts, because collectives depend on it.
+        is_requeued = calls.ask(lambda _: bool(os.environ.get(AWAITS_CORRECTION)))
         if is_requeued:
             calls.wait(self._poll_hub)
         self._first_scale = loop.lr_scale()
@@ -125,8 +126,11 @@ class Corrections:
         advised = 1.0 if scale > 1 else scale / 2
         message = (
             f"the guard rejects its progress, and the likely cause is {suspect}. To go on, run "
-            f"`torchtitan-diloco amend RUN --lr-scale {advised:g}` once, for the hub or at any site, or correct the "
-            f"cause and start the island again ({finding})"
+            f"`torchtitan-diloco amend RUN --lr-scale {advised:g}` once, for the hub or at any site, and start the "
+            f"island again unless its job is queued. If the cause is another, correct it and start the island ({finding})"
         )
+        # A correction that was made at another site reaches the next job only after that site's probation.
+        if loop.session:
+            loop.session.guard.forget_rejections()
         loop.setup.trace.alert(ALL_REJECTED, message)
         loop.setup.drain.request(message, ALL_REJECTED)
