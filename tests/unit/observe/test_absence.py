@@ -241,3 +241,11 @@ def test_the_reports_training_loss_is_the_latest(last, shown):
     drained(job(DAY)).write(RUN)
     EventLog(0, t=time.time() - HOUR).start().join().train(1000).train(1, loss=last).write(RUN)
     assert report()[0]["training_loss"] == shown
+
+
+def test_a_run_that_waits_for_a_correction_says_so_first_and_until_its_next_join():
+    log = job(4 * DAY, jobs_left=0).event("alert", kind="outlier", message="rejected")
+    log.event("alert", kind="all_rejected", message="amend").event("drain", is_planned=False)
+    assert judged(log)[0] == ("all_rejected", 1) and GONE[0] not in judged(log)
+    assert ("all_rejected", 1) in judged(log.start(method="diloco", sync_every=10))
+    assert ("all_rejected", 1) not in judged(log.join())

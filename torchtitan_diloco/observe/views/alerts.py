@@ -67,6 +67,7 @@ class Alert:
 def find_alerts(run: Run) -> list[Alert]:
     """Return the alerts of a run and its islands. The run needs attention if any of them is active."""
     found = [alert for rule in RULES for alert in rule(run)]
+    found.sort(key=lambda alert: alert.kind != ALL_REJECTED)  # the others are its consequences
     if has_ended(run):
         return [alert if alert.kind in OF_THE_RESULT else replace(alert, active=False) for alert in found]
     return found
