@@ -244,7 +244,7 @@ def test_the_reports_training_loss_is_the_latest(last, shown):
 
 
 def test_a_run_that_waits_for_a_correction_says_so_first_and_until_its_next_join():
-    log = job(4 * DAY, jobs_left=0).event("alert", kind="outlier", message="rejected")
+    log = job(2 * HOUR, jobs_left=0).event("alert", kind="outlier", message="rejected")
     log.event("alert", kind="all_rejected", message="amend").event("drain", is_planned=False)
     assert judged(log)[0] == ("all_rejected", 1) and GONE[0] not in judged(log)
     assert ("all_rejected", 1) in judged(log.start(method="diloco", sync_every=10))
