@@ -89,16 +89,7 @@ class Campaign:
         command = ["hub", "serve"] if self.has_hub else ["lighthouse", "--bind", f"127.0.0.1:{self._port}"]
         with log.open("ab") as output:
             self._server = subprocess.Popen(
-                [
-                    sys.executable,
-                    "-m",
-                    "torchtitan_diloco",
-                    command[0],
-                    "trial.toml",
-                    *command[1:],
-                    "--port-file",
-                    "port",
-                ],
+                [sys.executable, "-m", "torchtitan_diloco", *command, "trial.toml", "--port-file", "port"],
                 cwd=self.home,
                 env=offline() | {"SLURM_CONF": str(self.cluster.conf)},
                 stdout=output,
