@@ -178,7 +178,7 @@ def cluster_of(script: str, environment: Mapping[str, str] = os.environ) -> str:
 def require_one_cluster(script: str) -> None:
     """Raise UserError for a list of clusters. sbatch would choose for each job, and `singleton` holds only in one."""
     clusters = cluster_of(script).strip("'\"")
-    if "," in clusters or clusters == "all":
+    if "," in clusters or clusters.lower() == "all":
         raise UserError(
             Finding(
                 f"--clusters={clusters} (from a directive, SBATCH_CLUSTERS or SLURM_CLUSTERS) would spread an island's "

@@ -1,8 +1,10 @@
 """Repeating `slurm submit` makes the queue match the file. Slurm is a list of jobs here; see also tests/slurm."""
 
+import json
 import re
 import shutil
 import subprocess
+import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -10,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.slurm import chain, client, nodes, queued_scripts, stopping, trial
 from torchtitan_diloco.slurm.publish_options import publish_options
@@ -504,6 +507,24 @@ def test_an_edit_lets_a_running_gap_job_end_and_queues_another(slurm):
     assert list(slurm.jobs) == [4] and slurm.jobs[4].signals == 1
 
 
+@pytest.mark.parametrize("command", ["cancel", "drain"])
+def test_status_follows_the_commands_while_no_job_runs(slurm, capsys, command):
+    def seen():
+        capsys.readouterr()
+        assert dispatch(["status", str(FOLDER.parent), "--json"]) == 0
+        island = json.loads(capsys.readouterr().out)["islands"][0]
+        return island["jobs_left"], island["is_paused"]
+
+    log = EventLog(0, t=time.time() - 3600).start(method="diloco", sync_every=10, jobs_left=9)
+    log.join().train(20).event("drain", reason="SIGUSR1", is_planned=True).write(FOLDER.parent)
+    slurm.submit(*BACKFILL)
+    assert seen() == (3, False), "the gap job does not count"
+    assert dispatch(["slurm", command, "run.toml"]) == 0 and not slurm.jobs
+    assert seen() == (0, True)
+    slurm.submit("--chain", "2")
+    assert seen() == (2, False)
+
+
 def test_a_full_queue_keeps_the_chain_without_a_gap_job(slurm):
     slurm.limit = 3
     assert "no job for gaps" in slurm.submit(*BACKFILL) and len(slurm.jobs) == 3
@@ -620,7 +641,7 @@ def test_a_job_that_starts_before_it_is_replaced_is_reported(slurm):
     assert "cancelled jobs 2, 3, which" in said and "warning: job 1 started meanwhile" in said
 
 
-@pytest.mark.parametrize("clusters", ["a,b", "all"])
+@pytest.mark.parametrize("clusters", ["a,b", "all", "ALL"])
 @pytest.mark.parametrize("variable", ["", "SBATCH_CLUSTERS", "SLURM_CLUSTERS"])
 def test_a_list_of_clusters_is_refused(slurm, monkeypatch, clusters, variable):
     if variable:
