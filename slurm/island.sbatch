@@ -245,12 +245,14 @@ shrink_job() {
 # ---- The chain -------------------------------------------------------------------------------------------------------
 
 # find_jobs NAME: set `running` and `waiting` to the jobs of that name. Fails if Slurm does not answer.
+# A completing job may have requeued itself, so it is in `waiting` as well as in `completing`.
 find_jobs() {
     local job state
-    running=() waiting=()
+    running=() waiting=() completing=()
     query '%A %T' -u "$UID" -n "$1" 2>/dev/null | while read -r job state; do
         case $state in
-            PENDING | COMPLETING) waiting+=("$job") ;; # a completing job may have requeued itself
+            PENDING) waiting+=("$job") ;;
+            COMPLETING) waiting+=("$job") completing+=("$job") ;;
             CONFIGURING | RUNNING | RESIZING | SIGNALING | STOPPED | SUSPENDED) running+=("$job") ;;
         esac
     done
@@ -390,18 +392,31 @@ wait_for_files() {
 # A requeue erases a job's age in the queue. So with slurm.backfill, the chain's jobs wait for their whole request, and a job
 # named CHAIN-gap takes the short starts meanwhile. Each side looks for the other once it runs, so at least one sees the other.
 
+# await_completing NAME: as find_jobs, but give completing jobs a minute to end, since a cancelled one is still saving.
+# On a dead node, a job may be completing for hours.
+await_completing() {
+    for _ in {1..12}; do
+        find_jobs "$1" || return
+        ((${#completing[@]})) || return 0
+        pause 5
+    done
+}
+
 # In the gap job: return only if it may train, because the chain is waiting.
 give_way() {
     gives_way=1
-    if ! find_jobs "$chain"; then
+    if ! await_completing "$chain"; then
         log "Slurm does not say whether a job of the chain is running"
         requeue_job 75 StartTime=now+10minutes
     elif ((${#running[@]})); then
         log "job ${running[0]} of the chain is running"
         requeue_job 75 "Dependency=afterany:${running[0]}"
-    elif ((${#waiting[@]})); then
+    elif ((${#waiting[@]} > ${#completing[@]})); then
         gives_way=''
         return
+    elif ((${#completing[@]})); then
+        log "job ${completing[0]} may be the chain's last, and is still completing"
+        requeue_job 75 StartTime=now+10minutes
     else
         log "not started, because the chain has ended"
     fi
@@ -410,9 +425,9 @@ give_way() {
 
 # In a job of the chain: have the gap job save and requeue itself, and keep it waiting until this job has ended.
 displace_gap_job() {
-    local job polls=0 failures=0
+    local job polls=0 failures=0 find=await_completing
     while [ -z "$warned" ]; do
-        if ! find_jobs "$chain-gap"; then
+        if ! "$find" "$chain-gap"; then
             [ -n "${uses_gaps:-}" ] && ((++failures < 12)) || return # the island's lease still keeps them apart
         elif ((${#running[@]} == 0)); then
             for job in "${waiting[@]}"; do scontrol update JobId="$job" "Dependency=afterany:$SLURM_JOB_ID"; done
@@ -420,6 +435,7 @@ displace_gap_job() {
         elif ((++polls < 360)); then # half an hour, which is more than the save of a large model takes
             ((polls > 1)) || log "waiting for job ${running[*]} to save and leave its gap"
             scancel --batch --signal=URG "${running[@]}" # unlike USR1, it does not end a script that has no trap yet
+            find=find_jobs                               # it will have saved when it is completing
         else
             scancel "${running[@]}"
             return
@@ -483,9 +499,10 @@ end_unsupervised() {
         exit 75
     fi
     [ "$supervisor_code" != 137 ] || wait_for_files "$python hangs, or was killed" # so its path is not wrong
-    if [ -n "$folder" ] && echo "$SLURM_JOB_ID" >>"$folder/python-failures"; then mapfile failures <"$folder/python-failures"; fi
+    local file=$folder/python-failures${is_gap:+-gap} # the gap job must not use up the chain's tries
+    if [ -n "$folder" ] && echo "$SLURM_JOB_ID" >>"$file"; then mapfile failures <"$file"; fi
     ((${#failures[@]} >= tries)) || wait_for_files "$problem"
-    rm -f "$folder/python-failures"
+    rm -f "$file"
     give_up 2 "$problem; check slurm.python, slurm.image and slurm.setup, and that torchtitan_diloco there is 0.4 or newer"
 }
 
@@ -516,7 +533,7 @@ export TORCHTITAN_DILOCO_QUEUED DILOCO_JOB_NODES=${SLURM_JOB_NUM_NODES:-0}
 trap 'record_job; release_gap_job "${terminated:+$requeue}"' EXIT # Slurm requeues such a job when it preempts it
 
 while ask_supervisor; do
-    [ -z "$folder" ] || rm -f "$folder/python-failures"
+    [ -z "$folder" ] || rm -f "$folder"/python-failures{,-gap}
     eval "$commands"
 done
 end_unsupervised

@@ -137,7 +137,7 @@ class Chain:
         jobs = [job for job in self.jobs() if job.state != "COMPLETING"]
         if (self.folder / REJECTED_JOB).exists():
             self._end_delays(jobs)
-        stale = ["stop", REJECTED_JOB]
+        stale = ["stop", REJECTED_JOB, "python-failures" + GAP]
         self._prepare_folder(jobs, stale if jobs else [*stale, "starts", "python-failures"])
         outdated = self._update(jobs)
         if outdated and doubt:

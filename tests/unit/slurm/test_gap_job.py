@@ -9,6 +9,7 @@ import pytest
 from tests.helpers.fake_slurm import FakeSlurm
 from tests.helpers.timeouts import HANG_S, until
 from tests.unit.slurm.test_island_sbatch import requeueing
+from torchtitan_diloco.slurm.script import TEMPLATE
 
 GAP = {
     "SLURM_JOB_NAME": "trial-island-0-gap",
@@ -39,6 +40,7 @@ def updates(job: FakeSlurm) -> list[str]:
         ("7 RUNNING\n8 PENDING\n", {}, ["40123 Dependency=afterany:7"], []),
         ("7 CONFIGURING\n", {"REFUSED": "Dependency"}, ["40123 Dependency=afterany:7"], ["40123"]),
         ("7 PENDING\n", {"NO_QUEUE": "1"}, ["40123 StartTime=now+10minutes"], []),
+        ("7 COMPLETING\n", {}, ["40123 StartTime=now+10minutes"], []),  # after a plain scancel
         ("", {}, [], []),
     ],
 )
@@ -82,6 +84,36 @@ def test_a_job_of_the_chain_displaces_the_gap_job_and_the_last_cancels_it(tmp_pa
     assert job.run(rank='saved 5; state resume "$(<gap-jobs)"')[0] == 75
     assert job.state()["reason"] == "9 COMPLETING" and updates(job) == ["9 Dependency=afterany:40123"]
     assert job.calls("scancel") == ["--batch --signal=URG 9", *cancelled]
+
+
+def ends_at_third_pause(job: FakeSlurm, file: str) -> None:
+    """Make the completing job in that list end once the script has paused three times."""
+    script = f'echo >>pauses; [ "$(wc -l <pauses)" != 3 ] || sed -i /COMPLETING/d {file}; exec /bin/sleep 0.01'
+    (job.folder / "bin" / "sleep").write_text(f"#!/bin/bash\n{script}\n")
+
+
+@pytest.mark.ci
+def test_neither_side_trains_while_a_cancelled_job_of_the_other_may_be_saving(tmp_path):
+    rank = 'saved 5; state resume "$(cat *-jobs | grep -c COMPLETING)"'
+    for side in ("chain", "gap"):
+        (tmp_path / side).mkdir()
+    job = queue(tmp_path / "chain", "40123 RUNNING\n", gap="9 COMPLETING\n")
+    ends_at_third_pause(job, "gap-jobs")
+    assert job.run(rank=rank)[0] == 75 and job.state()["reason"] == "0"
+    job = queue(tmp_path / "gap", "7 COMPLETING\n8 PENDING\n")
+    ends_at_third_pause(job, "chain-jobs")
+    assert in_gap(job, rank=rank)[0] == 75 and job.state()["reason"] == "0"
+
+
+def test_a_gap_job_without_python_does_not_use_up_the_chains_tries(tmp_path):
+    job = queue(tmp_path, "7 PENDING\n")
+    job.island.mkdir(parents=True)
+    script = tmp_path / "knows-its-folder.sbatch"
+    script.write_text(TEMPLATE.read_text().replace("\nfolder=''", f"\nfolder={job.island}"))
+    for _ in range(2):
+        in_gap(job, script=str(script), REAL_PYTHON="false")
+    job.run(script=str(script), REAL_PYTHON="false")
+    assert "requeue 40123" in job.calls("scontrol") and not (job.island / "stop").exists()
 
 
 @pytest.mark.ci
