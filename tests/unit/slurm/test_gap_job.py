@@ -88,7 +88,9 @@ def test_a_job_of_the_chain_displaces_the_gap_job_and_the_last_cancels_it(tmp_pa
 
 def ends_at_third_pause(job: FakeSlurm, file: str) -> None:
     """Make the completing job in that list end once the script has paused three times."""
-    script = f'echo >>pauses; [ "$(wc -l <pauses)" != 3 ] || sed -i /COMPLETING/d {file}; exec /bin/sleep 0.01'
+    script = (
+        f'echo >>pauses; [ "$(wc -l <pauses)" != 3 ] || sed -i /COMPLETING/d {file}; exec /bin/sleep 0.01'
+    )
     (job.folder / "bin" / "sleep").write_text(f"#!/bin/bash\n{script}\n")
 
 
