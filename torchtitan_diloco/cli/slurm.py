@@ -332,7 +332,8 @@ def of_island(
         show(island, folder, jobs)
         return
     is_drain = isinstance(command, Drain)
-    record_chain(folder, pending=0, running=0)  # first, so that a job's last report has it
+    # First, so that a job's last report has it.
+    record_chain(folder, pending=0, running=0, stopped=[job.number for job in jobs])
     running, waiting = stop_island(run, island, jobs, partial(drain, folder) if is_drain else client.cancel)
     ended = "signalled to drain" if is_drain else "cancelled"
     print(f"island {island}: {running} running {ended}, {waiting} waiting cancelled")

@@ -1,6 +1,7 @@
 """What the operator has done to an island's Slurm chain since its latest job started. `status` does not ask Slurm."""
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,13 +15,14 @@ FILE = "chain.json"
 
 
 class ChainRecord(msgspec.Struct, frozen=True):
-    """An island's jobs after the latest `slurm submit` or `slurm cancel`.
+    """An island's jobs after the latest `slurm submit`, `drain` or `cancel`.
 
     Attributes:
         at: The time of that command, in epoch seconds.
         incarnation: That of the island's latest start. A later start counts the jobs itself.
         log_bytes: The length of the island's event log.
         queue_s, startup_s: The limits in the [alerts] of the submitted file.
+        stopped: The jobs that the command has stopped. One that was starting up may log its start afterwards.
     """
 
     at: float = 0.0
@@ -30,16 +32,31 @@ class ChainRecord(msgspec.Struct, frozen=True):
     running: int = 0
     queue_s: float = QUEUE_S
     startup_s: float = STARTUP_S
+    stopped: tuple[int, ...] = ()
 
 
-def record_chain(folder: Path, *, pending: int, running: int, limits: AlertsConfig | None = None) -> None:
+def record_chain(
+    folder: Path,
+    *,
+    pending: int,
+    running: int,
+    limits: AlertsConfig | None = None,
+    stopped: Sequence[int] = (),
+) -> None:
     """Store the numbers of an island's jobs in its ``folder``. Without any, the operator has cancelled them."""
     log = folder / "events.jsonl"
     limits = limits or AlertsConfig()
     with suppress(OSError):  # the record only informs `status`
         log_bytes = log.stat().st_size if log.exists() else 0
         record = ChainRecord(
-            time.time(), _incarnation(folder), log_bytes, pending, running, limits.queue_s, limits.startup_s
+            time.time(),
+            _incarnation(folder),
+            log_bytes,
+            pending,
+            running,
+            limits.queue_s,
+            limits.startup_s,
+            tuple(stopped),
         )
         write_whole(folder / FILE, [msgspec.json.encode(record)])
 
@@ -62,7 +79,8 @@ def is_chain_stopped(folder: Path, incarnation: str | None = None) -> bool:
         if (folder / "stop").exists():
             return True
         if record.incarnation is not None and not (record.pending or record.running):
-            return record.incarnation == (_incarnation(folder) if incarnation is None else incarnation)
+            latest = _incarnation(folder) if incarnation is None else incarnation
+            return latest == record.incarnation or any(latest.startswith(f"{job}-") for job in record.stopped)
     return False
 
 

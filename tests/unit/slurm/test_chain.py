@@ -521,6 +521,9 @@ def test_status_follows_the_commands_while_no_job_runs(slurm, capsys, command):
     assert seen() == (3, False), "the gap job does not count"
     assert dispatch(["slurm", command, "run.toml"]) == 0 and not slurm.jobs
     assert seen() == (0, True)
+    log.incarnation = "1-1700000000"
+    log.event("start", jobs_left=2).event("drain", reason="SIGTERM", is_planned=True).write(FOLDER.parent)
+    assert seen() == (0, True), "job 1 was starting up, and has logged that in its grace period"
     slurm.submit("--chain", "2")
     assert seen() == (2, False)
 
