@@ -43,7 +43,7 @@ def test_the_second_island_loses_no_step(restart: Restart) -> None:
     assert second.join()["status"] == "wait"
     first.enter()
     assert first.hub.offer_state(first.member)["present"] == [0, 1]
-    assert first.beat(step=6) == {"member": True, "settling": False}
+    assert first.beat(step=6) == {"member": True, "settling": False, "lr_scales": {}}
     assert first.say(2)["islands"] == [1]
     assert second.join()["step"] == 4
     assert second.hub.admit(second.member, 2) == {"step": 4, "present": [0, 1], "late": False}

@@ -89,7 +89,7 @@ def test_requests_are_idempotent() -> None:
         assert refusal.value.kind == "gone"
         assert talker.join()["status"] == "take"
         hub.admit(talker.member, 0)
-        assert talker.beat() == {"member": True, "settling": False}
+        assert talker.beat() == {"member": True, "settling": False, "lr_scales": {}}
         assert hub.withdraw(talker.member, 0)["status"] == "committed"
     assert not merge(hub) and hub.run.state.describe() == before and not hub.run.open
 
@@ -298,7 +298,7 @@ def test_nobody_is_admitted_who_was_not_offered_the_state() -> None:
     assert refusal.value.kind == "stranger"
     with pytest.raises(RequestError, match="has not been admitted"):
         a.say(0)
-    assert a.beat() == {"member": False, "settling": False}
+    assert a.beat() == {"member": False, "settling": False, "lr_scales": {}}
 
 
 def test_a_slot_that_the_run_does_not_have_is_refused() -> None:
