@@ -130,11 +130,11 @@ def test_a_lone_island_keeps_its_model_when_its_next_job_has_100_times_the_rate(
     with register_optimizer_step_pre_hook(
         lambda optimizer, *_: rates.append(optimizer.param_groups[0].get("lr"))
     ):
-        faulty = train(tmp_path, 24, lr=1.0, **constant)
+        faulty = train(tmp_path, 40, lr=1.0, **constant)
     assert faulty["weights"] == healthy["weights"]
-    assert [rate for rate in rates if rate][3:6] == pytest.approx([1.0, 0.05, 0.1]), "it warms up"
+    assert [rate for rate in rates if rate][19:22] == pytest.approx([1.0, 0.05, 0.1]), "it warms up"
     assert (
-        events(tmp_path, "outlier")[0]["step"] == 20
+        events(tmp_path, "outlier")[0]["step"] == 36  # the rate's trial begins with 20 steps
         and event_schema.problems(events(tmp_path, "outlier")) == []
     )
     assert not any(event["committed"] for event in events(tmp_path, "round")[4:])

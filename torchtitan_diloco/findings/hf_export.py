@@ -27,7 +27,7 @@ def export_findings(config: RunConfig, model: ModelFacts) -> Iterator[Finding]:
     """Yield an error if ``export --format hf`` would be refused, and other settings could prevent that."""
     try:
         blank = model.blank()
-    except UserError:  # other checks report it, or only the compute nodes can build the model
+    except (UserError, ValueError, ImportError):  # other checks report it, or only compute nodes can build it
         return
     from torchtitan_diloco.export.hf_assets import NotForTransformers
     from torchtitan_diloco.export.trained import TrainedModel

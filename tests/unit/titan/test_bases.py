@@ -19,7 +19,7 @@ def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.C
     file = tmp_path / "run.toml"
     layers = 4 if "671b" in base else 2  # its first three are dense, and expert parallelism needs experts
     file.write_text(
-        f'job.base = "{base}"\nmodel = {{n_layers = {layers}, hf_assets_path = "bundled:bpe2048"}}\n'
+        f'job = {{base = "{base}", require_hf_export = false}}\nmodel = {{n_layers = {layers}, hf_assets_path = "bundled:bpe2048"}}\n'
     )
     if cli.dispatch(["validate", str(file)]):
         assert V04 and INSTALL_03 in capsys.readouterr().err
@@ -34,3 +34,11 @@ def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.C
     ):  # the others need CUDA libraries
         with torch.device("meta"):
             assert len(spec.model.build().layers) == layers
+
+
+@pytest.mark.ci
+@pytest.mark.skipif(V04, reason="this base is that of TorchTitan 0.3")
+def test_the_export_check_passes_over_a_model_that_only_compute_nodes_can_build(tmp_path: Path) -> None:
+    file = tmp_path / "run.toml"
+    file.write_text('job.base = "qwen3.qwen3_moe_deepep"\nmodel.hf_assets_path = "bundled:bpe2048"\n')
+    assert cli.dispatch(["validate", str(file)]) == 0

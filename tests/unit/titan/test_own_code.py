@@ -293,7 +293,7 @@ def test_validate_turns_off_cuda_graphs_as_the_trainer_does(use, capsys):
         return config
 
     use(with_graphs)
-    code, text = validate(capsys, "--parallelism.expert_parallel_degree=2")
+    code, text = validate(capsys, "--parallelism.expert_parallel_degree=2", "--job.require_hf_export=false")
     assert code == 0, text[-1000:]
 
 
