@@ -385,7 +385,8 @@ class OperatedSearch(Operator, Undoing, Search):
 
     def require_audit(self):
         folders = [site.folder for site in self.sites if site.folder.exists()]
-        assert not (problems := audit_run(folders).problems), f"the audit fails: {problems}"
+        if folders:  # the only site may be purged after the end
+            assert not (problems := audit_run(folders).problems), f"the audit fails: {problems}"
 
 
 class SmallSearch(OperatedSearch):
