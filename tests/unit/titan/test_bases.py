@@ -19,7 +19,8 @@ def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.C
     file = tmp_path / "run.toml"
     layers = 4 if "671b" in base else 2  # its first three are dense, and expert parallelism needs experts
     file.write_text(
-        f'job = {{base = "{base}", require_hf_export = false}}\nmodel = {{n_layers = {layers}, hf_assets_path = "bundled:bpe2048"}}\n'
+        f'job = {{base = "{base}", require_hf_export = false}}\n'
+        f'model = {{n_layers = {layers}, hf_assets_path = "bundled:bpe2048"}}\n'
     )
     if cli.dispatch(["validate", str(file)]):
         assert V04 and INSTALL_03 in capsys.readouterr().err
