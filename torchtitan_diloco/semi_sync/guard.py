@@ -185,7 +185,7 @@ class DeltaGuard:
         )
 
     def forget_rejections(self) -> None:
-        """Count anew, because the likely cause is gone, or will be when the island starts again."""
+        """Reset the count of rejections, because the likely cause is gone, or will be when the island starts again."""
         self._stored.rejections = 0
 
     def roll_back(self, slot: int) -> None:
