@@ -25,7 +25,8 @@ Run a command as `{PROGRAM} COMMAND` or as `python -m torchtitan_diloco COMMAND`
 
 - `FILE` is a run's TOML file. `RUN` is a run's folder (`<job.dump_folder>/<job.name>`), its TOML file or its hub's URL, as
   each command says.
-- `--section.key value` overrides a key of the [configuration](config.md).
+- Where the usage shows `--section.key value`, that overrides any key of the [configuration](config.md).
+- The usage shows the required arguments. Any other is off or unset unless it has a default.
 - The exit code is 0 on success, 2 for wrong usage or configuration, 75 if the command stopped early and can be resumed, 130
   if Ctrl-C interrupted it, and 1 for other failures. Two commands also use 3: `hub serve` if another hub has taken over
   its folder, and `mirror` if another mirror of its folder is running.
@@ -37,6 +38,12 @@ _SPELLINGS = """\
 
 These spellings are accepted too. It is an error to give two spellings of one argument with different values.
 """
+
+_EXPLAINED_SENTENCE = "Any setting of FILE can be overridden with --section.key value."
+_EXPLAINED_ARGUMENT = ("FILE", "The run's TOML file.")
+"""What the introduction says once for all commands."""
+_SHORT_MEANING = 55
+"""Up to this many characters, a repeated explanation is easier to read than a link to it."""
 
 _CODE = re.compile(r"(`[^`]*`)")
 _LITERAL = re.compile(
@@ -149,17 +156,42 @@ def _markdown(text: str) -> str:
     return "".join(part if part.startswith("`") else _LITERAL.sub(r"`\1`", part) for part in parts)
 
 
-def _section(entry: Entry) -> Iterator[str]:
+def _section(entry: Entry, earlier: Sequence[Entry]) -> Iterator[str]:
     yield f"{'#' * (2 + len(entry.name.split()))} `{entry.name}`"
     if entry.usage is not None:
         yield f"```text\n{f'{PROGRAM} {entry.name} {entry.usage}'.strip()}\n```"
     for paragraph in entry.description.split("\n\n"):
-        is_example = paragraph.startswith("    ")
-        yield paragraph if is_example else _markdown(" ".join(paragraph.split()))
-    if entry.rows:
-        rows = sorted(entry.rows, key=lambda row: (row.is_flag, row.default != "required"))
-        cells = ((f"`{row.syntax}`", row.default, _markdown(row.meaning)) for row in rows)
-        yield markdown_table("Argument", "Default", "Meaning", rows=cells)
+        if paragraph.startswith("    "):  # an example
+            yield paragraph
+        elif text := " ".join(paragraph.split()).replace(_EXPLAINED_SENTENCE, ""):
+            yield _markdown(" ".join(text.split()))
+    yield from _arguments(entry, earlier)
+
+
+def _arguments(entry: Entry, earlier: Sequence[Entry]) -> Iterator[str]:
+    """Yield the table of a command's arguments, and links for those that an earlier command has explained."""
+    own: list[Row] = []
+    shared: dict[str, list[str]] = {}
+    for row in sorted(entry.rows, key=lambda row: (row.is_flag, row.default != "required")):
+        if (row.syntax, row.meaning) == _EXPLAINED_ARGUMENT:
+            continue
+        first = next((other for other in earlier if row in other.rows), None)
+        if first and len(_meaning(row)) > _SHORT_MEANING:
+            shared.setdefault(first.name, []).append(f"`{row.syntax.split()[0].rstrip(',')}`")
+        else:
+            own.append(row)
+    if own:
+        yield markdown_table("Argument", "Meaning", rows=((f"`{row.syntax}`", _meaning(row)) for row in own))
+    for command, names in shared.items():
+        if len(names) == 1:
+            yield f"{names[0]} is as for {_link(command)}."
+        else:
+            yield f"{', '.join(names[:-1])} and {names[-1]} are as for {_link(command)}."
+
+
+def _meaning(row: Row) -> str:
+    has_default = row.default not in ("required", "off", "none")
+    return _markdown(row.meaning) + (f" Default: {row.default}." if has_default else "")
 
 
 def _other_spellings(all_entries: Sequence[Entry]) -> Iterator[tuple[str, ...]]:
@@ -180,11 +212,14 @@ def _link(name: str) -> str:
 def page() -> str:
     """The whole page, in Markdown."""
     overview = ((title, ", ".join(map(_link, commands))) for title, commands in GROUPS.items())
-    parts, all_entries = [_INTRODUCTION, markdown_table("Purpose", "Commands", rows=overview)], []
+    parts = [_INTRODUCTION, markdown_table("Purpose", "Commands", rows=overview)]
+    all_entries: list[Entry] = []
     for title, commands in GROUPS.items():
-        found = [entry for command in commands for entry in entries(command)]
-        parts += [f"## {title}", *(part for entry in found for part in _section(entry))]
-        all_entries += found
+        parts.append(f"## {title}")
+        for command in commands:
+            for entry in entries(command):
+                parts += _section(entry, earlier=all_entries)
+                all_entries.append(entry)
     parts += [_SPELLINGS, markdown_table("Usual", "Also", "Commands", rows=_other_spellings(all_entries))]
     return "\n".join(part.rstrip() + "\n" for part in parts)
 

@@ -8,7 +8,7 @@ import inspect
 import json
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any
 
@@ -27,7 +27,7 @@ from torchtitan_diloco.config.schema.fields import (
     sections,
 )
 from torchtitan_diloco.config.schema.markers import Kept
-from torchtitan_diloco.config.schema.ranges import Range
+from torchtitan_diloco.config.schema.ranges import LONGEST_S, SECONDS, Range
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.config.validation.consistency import AGREED, LOCKSTEP, why_shared
 from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES
@@ -57,8 +57,21 @@ A value comes from the first of these places that sets it:
 5. the [default](#defaults) that the run began with
 6. the default of the installed release
 
-TOML has no null. To unset an optional key that a later place in this list sets, write `"none"`.
+A key whose default is *absent* is optional. TOML has no null, so write `"none"` to unset such a key if a later place in this list sets it.
+
+No number may be negative unless its type says so. The type *seconds* is a positive number of at most {longest_s:,}.
 """
+
+_SHORT_TYPES = {
+    "integer, at least 0": "integer",
+    "integer, at least 1": "positive integer",
+    "number, at least 0": "number",
+    "number, greater than 0": "positive number",
+    "number, at least 0 and less than 1": "number below 1",
+    "number, greater than 0 and at most 1": "positive number up to 1",
+    f"number, {SECONDS.wording}": "seconds",
+}
+"""The names of the most common ranges, which the introduction explains."""
 
 ESSENTIALS = {
     "job.dump_folder": "Folder below which the run's checkpoints and logs are written.",
@@ -156,15 +169,12 @@ parallelism.tensor_parallel_degree = 4
 by hand needs `--island.id N`.
 """
 
-_SECTIONS = """\
-## Sections of v0.2 that TorchTitan 0.3 does not have
+_RETIRED = """\
+## Keys that TorchTitan 0.3 cannot honour
 
-| Section | What becomes of it |
-| --- | --- |
-| `[quantize]` | honoured by the converters that `model.converters` names; gone options are listed below |
-| `[fault_tolerance]` | taken over as `[semi_sync]`, `[transport]` and `[island]`, see below |
-| `[memory_estimation]` | refused where it is switched on: TorchTitan 0.3 has none |
-| `[experimental]` | refused where it names something: packages register methods and transports with decorators |
+These keys of TorchTitan 0.2 are errors, whose messages give the remedy. A key is accepted if it has a value from this table or
+[one with an equivalent](upgrading.md#mapping-from-torchtitans-torchft-experiment). It is also accepted if nothing uses it, as with a
+`[quantize]` table whose name is not in `model.converters`, or the overlap of a pipeline that is not there.
 """
 
 _FAULT_TOLERANCE = """\
@@ -183,9 +193,12 @@ def page() -> str:
         _defaults(),
         _PATHS + ", ".join(f"`{key}`" for key in PATHS) + ".\n",
     ]
+    first_sections: dict[type, str] = {}
     for section, table in sections().items():
-        rows = list(_rows(section, table))
-        if rows:
+        first = first_sections.setdefault(table, section)
+        if first != section:
+            parts.append(f"## `[{section}]`\n\nThis section has the keys of `[{first}]`.")
+        elif rows := list(_rows(section, table)):
             parts.append(_section(f"[{section}]", table, rows))
     for key in filter(is_array_of_tables, keys()):
         table = getattr(keys()[key].item, "table", object)
@@ -196,7 +209,7 @@ def page() -> str:
         markdown_table("Key", "Type", "Default", "Meaning", rows=_entry_rows(IslandTable)),
         _agreement(),
     ]
-    parts += [_bases(), _SECTIONS, _moved(), _fault_tolerance(), _retired()]
+    parts += [_bases(), _moved(), _fault_tolerance(), _retired()]
     return "\n".join(part.rstrip() + "\n" for part in parts)
 
 
@@ -226,11 +239,12 @@ def _introduction() -> str:
         for key, purpose in ESSENTIALS.items():
             is_array = is_array_of_tables(key)
             anchor = (key if is_array else key.rpartition(".")[0]).replace(".", "")
-            yield f"[`{key}`](#{anchor})", "none" if is_array else _default_of(key), purpose
+            yield f"[`{key}`](#{anchor})", purpose
 
     names = list(kinds(RunConfig))
     own = ", ".join(f"`{name}`" for name in names[names.index("data") :])  # TorchTitan's come first
-    return _INTRODUCTION.format(essentials=markdown_table("Key", "Default", "Purpose", rows=rows()), own=own)
+    essentials = markdown_table("Key", "Purpose", rows=rows())
+    return _INTRODUCTION.format(essentials=essentials, own=own, longest_s=LONGEST_S)
 
 
 def _section(title: str, table: type, rows: list[tuple[str, ...]]) -> str:
@@ -265,7 +279,7 @@ def _type(kind: Kind, allowed: Range | None) -> str:
         text = "".join(f'`"{word}"`, ' for word in kind.choices) + text
     if allowed:
         text = f"{text}, {allowed.wording.removeprefix('a ').removesuffix(' string')}"
-    return text + (" (optional)" if kind.optional else "")
+    return _SHORT_TYPES.get(text, text)
 
 
 def _shown(value: Any) -> str:
@@ -298,26 +312,32 @@ def _agreement() -> str:
     own = [key for key in keys() if not why_shared(key)]
     whole = [s for s in sections() if "." not in s and all(k in own for k in keys() if k.startswith(f"{s}."))]
     single = [key for key in own if key.partition(".")[0] not in whole]
-    reasons = ((f"`{key}`", reason) for key, reason in AGREED.items())
     return (
         "### What may differ between islands\n\n"
         f"- every key of {', '.join(f'`[{s}]`' for s in whole)}\n"
         f"- {', '.join(f'`{k}`' for k in single)}\n\n"
         "These must agree; islands compare them, and the content of their tokenizers, when they join:\n\n"
-        + markdown_table("Key or section", "Why", rows=reasons)
-        + '\nWith `semi_sync.method = "sync"`, and beside them the number of processes, these as well:\n\n'
-        + markdown_table(
-            "Key or section", "Why", rows=((f"`{key}`", reason) for key, reason in LOCKSTEP.items())
-        )
+        + _grouped(AGREED, "Why")
+        + '\nWith `semi_sync.method = "sync"`, the number of processes and these must agree as well:\n\n'
+        + _grouped(LOCKSTEP, "Why")
     )
+
+
+def _grouped(texts: Mapping[str, str], title: str) -> str:
+    """Return a table of keys and their texts, in which the keys with the same text share a row."""
+    groups: dict[str, list[str]] = {}
+    for key, text in texts.items():
+        groups.setdefault(text, []).append(f"`{key}`")
+    rows = ((", ".join(group), text) for text, group in groups.items())
+    return markdown_table("Keys or sections", title, rows=rows)
 
 
 def _bases() -> str:
     return (
-        "## `job.base`\n\nThe functions of TorchTitan's `torchtitan.models.MODEL.config_registry`. Loader (where "
-        "`[[data.sources]]` is given), checkpointer, metrics and dump folder are ours, everything else is the function's. "
-        "`validate` answers from a table of the TorchTitan release it ships for, without importing TorchTitan.\n\n"
-        + "".join(f"- `{name}`\n" for name in bases())
+        "## `job.base`\n\nThese functions of `torchtitan.models.MODEL.config_registry` are known. This package supplies "
+        "the checkpointer, the metrics, the dump folder and, with `[[data.sources]]`, the loader. The function decides "
+        "the rest. `validate` answers from a stored table, without importing TorchTitan.\n\n"
+        + ", ".join(f"`{name}`" for name in bases())
     )
 
 
@@ -343,20 +363,12 @@ def _fault_tolerance() -> str:
 
 
 def _retired() -> str:
-    def rows() -> Iterator[tuple[str, ...]]:
-        for key, remedy in legacy.RETIRED.items():
-            accepted = ", ".join(f"`{json.dumps(v)}`" for v in legacy.HARMLESS.get(key, ()))
-            if key in legacy.SAME_AS:
-                accepted = f"the value of `{legacy.SAME_AS[key]}`"
-            yield f"`{key}`", accepted, remedy
+    def accepted(key: str) -> str:
+        if key in legacy.SAME_AS:
+            return f"the value of `{legacy.SAME_AS[key]}`"
+        return " or ".join(f"`{json.dumps(value)}`" for value in legacy.HARMLESS.get(key, ())) or "no value"
 
-    return (
-        "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value matches current "
-        "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a "
-        "pipeline that is not there. [The reference](upgrading.md#mapping-from-torchtitans-torchft-experiment) "
-        "lists values that are replaced by an equivalent.\n\n"
-        + markdown_table("Key", "Accepted", "Otherwise", rows=rows())
-    )
+    return _RETIRED + "\n" + _grouped({key: accepted(key) for key in legacy.RETIRED}, "Accepted")
 
 
 if __name__ == "__main__":
