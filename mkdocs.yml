@@ -126,6 +126,7 @@ nav:
       - Protocol: protocol.md
       - Measurements: measurements.md
       - Benchmarks: repository/benchmarks/README.md
+      - Further figures: repository/benchmarks/figures.md
       - Benchmarks of model quality: repository/benchmarks/speed_up/README.md
       - Contributing: repository/CONTRIBUTING.md
       - Security: repository/SECURITY.md

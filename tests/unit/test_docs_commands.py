@@ -23,7 +23,7 @@ from torchtitan_diloco.sweep.grid import parse_axes, read_arms
 REPO = Path(__file__).parents[2]
 PAGES = [
     str(path.relative_to(REPO))
-    for pattern in ("README.md", "CONTRIBUTING.md", "benchmarks/**/README.md", "docs/**/*.md")
+    for pattern in ("README.md", "CONTRIBUTING.md", "benchmarks/**/*.md", "docs/**/*.md")
     for path in sorted(REPO.glob(pattern))
 ]
 each_page = pytest.mark.parametrize("page", PAGES)
@@ -114,8 +114,9 @@ def test_every_benchmark_and_test_that_a_page_names_exists(page: str) -> None:
     assert missing == []
 
 
-def test_every_section_of_the_measurements_names_its_command() -> None:
-    sections = re.findall(r"^###+ (.*)\n((?:(?!##).*\n)*)", (REPO / "docs/measurements.md").read_text(), re.M)
+@pytest.mark.parametrize("page", ["docs/measurements.md", "benchmarks/figures.md"])
+def test_every_section_of_the_measurements_names_its_command(page: str) -> None:
+    sections = re.findall(r"^###+ (.*)\n((?:(?!##).*\n)*)", (REPO / page).read_text(), re.M)
     command = re.compile(r"python -m |`pytest |`plan \w|`torchtitan-diloco |The same command")
     assert sections
     assert [heading for heading, text in sections if not command.search(text)] == []

@@ -1,6 +1,6 @@
 """Each GPU recipe compiles and steps as rank 0 of its real island, within the memory that `plan` estimates.
 
-``pytest -s`` prints the figures of docs/measurements.md.
+``pytest -s`` prints the figures of benchmarks/figures.md.
 """
 
 import json

@@ -33,7 +33,7 @@ def test_the_link_is_slow_from_the_last_join_to_the_last_measured_round():
 
 def test_the_docs_hold_the_published_figures():
     runs = json.loads((REPO / "benchmarks/results/gossip.json").read_text())["runs"]
-    page = (REPO / "docs/measurements.md").read_text()
+    page = (REPO / "benchmarks/figures.md").read_text()
     for arm in benchmark.ARMS:
         slower, faster = (f"{run['utilization']:.0%}" for run in runs if run["arm"] == arm)
         papers = [f" {percent}% " for percent in PAPER[arm]] if arm in PAPER else [" ", " "]

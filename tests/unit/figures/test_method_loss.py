@@ -18,7 +18,7 @@ def published():
 
 
 def test_the_docs_hold_the_tables_of_the_published_results(published):
-    page = (REPO / "docs/measurements.md").read_text()
+    page = (REPO / "docs/measurements.md").read_text() + (REPO / "benchmarks/figures.md").read_text()
     for table in method_loss.tables(published):
         assert "\n".join(table) + "\n\n" in page
 

@@ -8,7 +8,7 @@ from harness.releases import REPO
 
 def test_the_page_has_the_table_of_the_stored_runs():
     lines = table(Results(RESULTS, {}), ROUNDS, [*ARMS.values()])
-    assert "\n".join(lines) + "\n\n" in (REPO / "docs/measurements.md").read_text()
+    assert "\n".join(lines) + "\n\n" in (REPO / "benchmarks/figures.md").read_text()
 
 
 def test_the_schedules_of_the_recipe_and_the_larger_model_are_the_best_ones():

@@ -1,4 +1,4 @@
-"""`plan` is as accurate as docs/measurements.md says."""
+"""`plan` is as accurate as benchmarks/figures.md says."""
 
 import json
 import statistics

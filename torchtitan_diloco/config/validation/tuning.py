@@ -1,4 +1,4 @@
-"""Warnings about settings that raised a small model's held-out loss (docs/measurements.md)."""
+"""Warnings about settings that raised a small model's held-out loss (benchmarks/figures.md)."""
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.run import RunConfig

@@ -30,7 +30,7 @@ PARAMETERS_PER_FRAGMENT = 4e7
 SPOOL_INTERVAL_S = 120
 """The shortest sync interval with a spool. It outlasts the mirror's passes, so that the site's deltas keep their weight."""
 DECAY_SHARE = 0.6
-"""With several islands, this gave a small model a lower loss than 0.2 or 1 (docs/measurements.md)."""
+"""With several islands, this gave a small model a lower loss than 0.2 or 1 (benchmarks/figures.md)."""
 SAVE_PERIOD_S = 1800
 FEWEST_SAVES = 5
 SHORT_RUN_S = 7200
