@@ -56,6 +56,14 @@ extra:
     outer-step.md: guides/outer-step.md
     planning.md: guides/large-models.md#plan-the-run
     quality.md: measurements.md#model-quality
+    reference/decoupled.md: guides/decoupled.md
+    reference/evaluation.md: guides/evaluation.md
+    reference/extending.md: guides/extending.md
+    reference/gossip.md: guides/gossip.md
+    reference/hub.md: guides/hub.md
+    reference/methods.md: guides/methods.md
+    reference/rollbacks.md: guides/rollbacks.md
+    reference/spool.md: guides/spool.md
     slurm.md: guides/slurm.md
     spool.md: guides/spool.md
     tuning.md: guides/methods.md#settings-to-start-with
@@ -101,26 +109,18 @@ nav:
       - Supported combinations: reference/support.md
       - Known sites: sites/README.md
       - Recipes and run files: reference/running.md
-      - Rebasing, pace and sync: reference/methods.md
-      - Grace window and stale deltas: reference/decoupled.md
-      - Gossip rounds and failures: reference/gossip.md
       - Outer step formulas and codecs: reference/outer-step.md
       - Data formats and sample order: reference/data.md
       - Weights and chat templates: reference/models.md
       - What an island changes in your code: reference/own-code.md
-      - Held-out samples and sweep results: reference/evaluation.md
       - Python API: reference/python.md
       - Entry point and Lighthouse ports: reference/lighthouse.md
-      - Hub files and workers: reference/hub.md
-      - Spool mirrors: reference/spool.md
       - Preflight and job chains: reference/slurm.md
       - Selftest and plan: reference/large-models.md
       - Milestones, budgets and branches: reference/long-runs.md
-      - What a rollback restores: reference/rollbacks.md
       - Status fields and alerts: reference/monitoring.md
       - The guard's checks: reference/guard.md
       - TorchTitan versions: reference/upgrading.md
-      - Plug-in contracts: reference/extending.md
   - Design:
       - Architecture: architecture.md
       - Protocol: protocol.md

@@ -22,6 +22,6 @@ def test_the_large_model_is_planned(tmp_path):
 
 
 def test_the_file_for_remote_workers_loads(tmp_path):
-    (text,) = (text for _, text in blocks("reference/hub.md") if text.startswith("# coordinator.toml"))
+    (text,) = (text for _, text in blocks("guides/hub.md") if text.startswith("# coordinator.toml"))
     (tmp_path / "coordinator.toml").write_text(text)
     assert len(load_config(tmp_path / "coordinator.toml").config.hub.worker_urls) == 2

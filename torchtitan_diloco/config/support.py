@@ -159,7 +159,7 @@ FEATURES = (
     ),
     Feature("Learning-rate warm-up after a join", "--island.rewarm_steps 10", lambda m: m.shared_anchor),
     Feature(
-        "[NCCL between islands](methods.md#per-step-gradient-averaging)",
+        "[NCCL between islands](../guides/methods.md#per-step-gradient-averaging)",
         "--transport.all_reduce nccl",
         lambda m: m.per_step,
     ),

@@ -88,7 +88,7 @@ def quota_warnings(
             elif run and (excess := run + corpora + extra.rollback - quota) > 0:
                 yield (
                     f"after a rollback, island {predicted.id} {exceeds} by {size(excess)}; delete its forks/ folder "
-                    "once it has followed one (docs/reference/rollbacks.md#files-left-by-a-rollback)"
+                    "once it has followed one (docs/guides/rollbacks.md#files-left-by-a-rollback)"
                 )
 
 

@@ -61,7 +61,7 @@ class JobConfig:
     (docs/guides/python.md#callbacks). They can change between jobs. Not in TorchTitan 0.2.2."""
     require_hf_export: bool = True
     """`validate` and `slurm submit` refuse a new run whose settings rule out an export for `transformers`
-    (docs/reference/evaluation.md#the-export-check). Not in TorchTitan 0.2.2."""
+    (docs/reference/models.md#the-export-check). Not in TorchTitan 0.2.2."""
 
 
 @dataclass(kw_only=True, slots=True)
