@@ -4,5 +4,5 @@ One preloaded library replaces the driver, the runtime, cuBLAS and NCCL. PyTorch
 FlexAttention, Inductor, Triton and ptxas are the real ones. A function that ``csrc`` lacks reaches NVIDIA's library,
 and fails there for want of a driver.
 
-docs/reference/large-models.md#the-stub-cuda-driver says what the tests on it show, and what they cannot.
+README.md beside this file says what the tests on it show, and what they cannot.
 """

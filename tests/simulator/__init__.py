@@ -8,5 +8,6 @@ It detects:
 - pinned memory that is read or changed during a copy;
 - a copy to the host that does not wait for the stream that wrote the tensor.
 
-docs/reference/large-models.md#the-simulated-accelerator lists what it does not cover.
+It does not cover GPU kernels and their numerics, NCCL, ``torch.compile``, other races between streams, memory limits or
+speed.
 """
