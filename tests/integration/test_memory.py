@@ -1,4 +1,4 @@
-"""The outer loop's peak memory matches docs/measurements.md."""
+"""The outer loop's peak memory matches benchmarks/figures.md."""
 
 import json
 import os
@@ -19,7 +19,7 @@ MARGIN = 1.25  # memory is sampled, and which buffers coexist depends on timing
 def documented() -> dict[str, tuple[float, float]]:
     """Return phase -> memory in multiples of the parameter size, for one fragment and for four."""
     table = {}
-    for line in (REPO / "docs" / "measurements.md").read_text().splitlines():
+    for line in (REPO / "benchmarks" / "figures.md").read_text().splitlines():
         row = re.match(r"\| ([a-z ]+) \| ([\d.]+)x \| ([\d.]+)x \|", line)
         if row:
             table[row[1]] = float(row[2]), float(row[3])

@@ -27,7 +27,7 @@ from torchtitan_diloco.config.schema.fields import (
     sections,
 )
 from torchtitan_diloco.config.schema.markers import Kept
-from torchtitan_diloco.config.schema.ranges import LONGEST_S, SECONDS, Range
+from torchtitan_diloco.config.schema.ranges import LONGEST_S, SECONDS, URLS, Range
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.config.validation.consistency import AGREED, LOCKSTEP, why_shared
 from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES
@@ -70,33 +70,27 @@ _SHORT_TYPES = {
     "number, at least 0 and less than 1": "number below 1",
     "number, greater than 0 and at most 1": "positive number up to 1",
     f"number, {SECONDS.wording}": "seconds",
+    f"array of string, {URLS.wording}": "array of URLs without user or password",
 }
-"""The names of the most common ranges, which the introduction explains."""
+"""Shorter names for the ranges that the page repeats. The introduction explains them."""
 
 ESSENTIALS = {
-    "job.dump_folder": "Folder below which the run's checkpoints and logs are written.",
-    "model.name": "Model family from TorchTitan.",
-    "model.flavor": "Size of the model within its family.",
-    "model.hf_assets_path": "Folder that holds the tokenizer.",
-    "data.sources": "The corpora to train on, one `[[data.sources]]` table with a `path` for each.",
-    "training.seq_len": "Tokens per sequence; it must match the corpora.",
-    "training.local_batch_size": "Sequences that each data-parallel rank processes at a time.",
-    "training.global_batch_size": "Sequences in one optimizer step of an island.",
-    "training.tokens": "The run ends when this many tokens are merged.",
-    "training.steps": "Length of the learning-rate schedule, and of a run without `training.tokens`.",
-    "optimizer.lr": "Peak learning rate of the inner optimizer.",
-    "lr_scheduler.warmup_steps": "Steps over which the learning rate rises to its peak.",
-    "checkpoint.interval": "Steps between two checkpoints.",
-    "semi_sync.method": 'How the islands synchronize. With `"decoupled"`, no island waits for another.',
-    "semi_sync.sync_every": "Inner steps between two syncs (H).",
-    "semi_sync.fragments": "Parts of the model that are sent in turn. `plan` recommends a number.",
-    "semi_sync.overlap": "Steps that an island trains during an exchange. `plan` recommends a number.",
-    "transport.kind": 'How updates travel: directly (`"gloo"`), through a `"hub"`, or as files in a `"spool"`.',
-    "transport.urls": "Addresses of the hub.",
-    "islands": "One `[[islands]]` table per island, with its `id`, `site`, `nodes` and own settings.",
-    "slurm.account": "Slurm account that the jobs charge.",
+    "The model and its tokenizer": ("model.name", "model.flavor", "model.hf_assets_path"),
+    "The data": ("data.sources", "training.seq_len"),
+    "The batch": ("training.local_batch_size", "training.global_batch_size"),
+    "The length of the run": ("training.tokens", "training.steps"),
+    "The learning rate": ("optimizer.lr", "lr_scheduler.warmup_steps"),
+    "Checkpoints and logs": ("job.dump_folder", "checkpoint.interval"),
+    "How the islands synchronize": (
+        "semi_sync.method",
+        "semi_sync.sync_every",
+        "semi_sync.fragments",
+        "semi_sync.overlap",
+    ),
+    "How the updates travel": ("transport.kind", "transport.urls"),
+    "The sites and their jobs": ("islands", "slurm.account"),
 }
-"""The keys at the top of the page, each with its purpose."""
+"""The keys at the top of the page, by subject."""
 
 _DEFAULTS = """<a id="edition-2"></a>
 
@@ -142,8 +136,7 @@ _ISLANDS = """\
 ## `[[islands]]`
 
 One table per island; `semi_sync.num_islands` is their number, unless [sites were added](../guides/changes.md).
-Settings specific to an island are
-written as sub-tables:
+An island's own settings are sub-tables:
 
 ```toml
 [[islands]]
@@ -165,8 +158,7 @@ parallelism.tensor_parallel_degree = 4
 `training.steps` and the `lr_scheduler` section count the run's progress, in which a window has the run's `sync_every` steps;
 `checkpoint.interval`, `metrics.log_freq`, `semi_sync.overlap` and the step numbers in logs and events count the island's own.
 
-`torchtitan-diloco run` starts `nodes` x `ranks` processes for each (1 where `ranks` is absent). A trainer that is started
-by hand needs `--island.id N`.
+A trainer that is started by hand needs `--island.id N`.
 """
 
 _RETIRED = """\
@@ -234,16 +226,16 @@ def _default_of(key: str) -> str:
     return f"[By the run](#defaults), else {otherwise}" if key in defaults.KEYS else otherwise
 
 
-def _introduction() -> str:
-    def rows() -> Iterator[tuple[str, ...]]:
-        for key, purpose in ESSENTIALS.items():
-            is_array = is_array_of_tables(key)
-            anchor = (key if is_array else key.rpartition(".")[0]).replace(".", "")
-            yield f"[`{key}`](#{anchor})", purpose
+def _link(key: str) -> str:
+    section = key if is_array_of_tables(key) else key.rpartition(".")[0]
+    return f"[`{key}`](#{section.replace('.', '')})"
 
+
+def _introduction() -> str:
+    rows = ((subject, ", ".join(map(_link, group))) for subject, group in ESSENTIALS.items())
     names = list(kinds(RunConfig))
     own = ", ".join(f"`{name}`" for name in names[names.index("data") :])  # TorchTitan's come first
-    essentials = markdown_table("Key", "Purpose", rows=rows())
+    essentials = markdown_table("Subject", "Keys", rows=rows)
     return _INTRODUCTION.format(essentials=essentials, own=own, longest_s=LONGEST_S)
 
 

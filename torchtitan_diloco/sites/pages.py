@@ -6,7 +6,7 @@ from pathlib import Path
 
 from torchtitan_diloco.sites.install import CUDA_12_INDEX, IMAGE, install_command
 from torchtitan_diloco.sites.load import SHIPPED, Profile, load_site
-from torchtitan_diloco.sites.schema import Folder, Site
+from torchtitan_diloco.sites.schema import Folder, Queue, Site
 
 FOLDER = Path(__file__).parents[2] / "docs" / "sites"
 REACH = {
@@ -17,6 +17,7 @@ REACH = {
     "closed": "nothing outside",
 }
 _GENERATED = "<!-- Generated: python -m torchtitan_diloco.sites.pages -->"
+_USUAL_COMMAND = install_command(Site())
 _FOR_ALL_SITES = f"""\
 `torchtitan-diloco slurm sites NAME` prints a profile. Each value is *documented* by the centre or the vendor, *seen* in public files of runs there, or *unsure*, as of the month
 shown. Centres change their configuration without notice, so check the values and [override those that differ](../guides/slurm.md#change-a-profile).
@@ -24,11 +25,14 @@ You can also [add a cluster](../guides/slurm.md#add-a-cluster).
 
 ## Install
 
-Each site's page has the command, which needs Python 3.11 or newer as `python3`. You can instead build a
-[container image](../guides/slurm.md#container-images).
+Unless the site's page gives another command, run this in a checkout, with Python 3.11 or newer as `python3`:
 
-Where a site's NVIDIA driver is not recorded, that command installs PyTorch for CUDA 13. If `nvidia-smi` on a compute node shows CUDA 12,
-first run `export TORCH_INDEX_URL={CUDA_12_INDEX}`.
+```sh
+{_USUAL_COMMAND}
+```
+
+It installs PyTorch for CUDA 13, and most sites' drivers are not recorded. If `nvidia-smi` on a compute node shows CUDA 12,
+first run `export TORCH_INDEX_URL={CUDA_12_INDEX}`. You can instead build a [container image](../guides/slurm.md#container-images).
 
 ## Start a run
 
@@ -47,15 +51,12 @@ def page(profile: Profile) -> str:
     site = profile.site
     sections = {
         "Install": _install(site),
-        "Job limits": _job_limits(site),
+        "Job limits": [_job_limit(queue) for queue in site.queues],
         "Storage": [_storage(folder) for folder in site.folders],
         "Notes": [f"- {note}" for note in site.notes],
     }
     file = os.path.relpath(SHIPPED / f"{profile.name}.toml", FOLDER)
-    summary = (
-        f"Nodes have {site.gpus_per_node} GPUs ({site.gpu}) and {site.cpus_per_node} cores ({site.arch}). "
-        f"Jobs reach {REACH[site.network]}. The [profile]({file}) has every setting and its source."
-    )
+    summary = f"Jobs reach {REACH[site.network]}. The [profile]({file}) has every setting and its source."
     lines = [f"# {site.title}", "", _GENERATED, "", summary]
     for title, section in sections.items():
         if section:
@@ -64,45 +65,39 @@ def page(profile: Profile) -> str:
 
 
 def _install(site: Site) -> list[str]:
+    command = install_command(site)
     node = "an aarch64 node with internet access" if site.arch == "aarch64" else "a login node"
+    start = "Then [start a run](README.md#start-a-run)."
+    if command == _USUAL_COMMAND:
+        return [f"Run the [usual command](README.md#install) on {node}. {start}"]
     before = f"In a checkout on {node}, run:"
-    after = ""
+    after = start
     if site.network == "closed":
-        before = (
-            f"This site has no internet access. In a checkout on a connected {site.arch} machine with the site's Python "
-            "version, run:"
-        )
+        before = f"In a checkout on a connected {site.arch} machine with the site's Python version, run:"
         after = (
             "Copy `wheels/` to the site, run `python3 wheels/build_env.py install wheels .venv` there, and activate "
-            "`.venv`. "
+            f"`.venv`. {start}"
         )
     elif site.base_image:
         before = "Build an image on the centre's, which has its network libraries. In a checkout, run:"
         after = (
             f"Set `slurm.image` to the path of `{IMAGE}`. Commands that call Slurm run outside the image, so also "
-            "run `pip install -c constraints.txt .` in a virtual environment. "
+            f"run `pip install -c constraints.txt .` in a virtual environment. {start}"
         )
     if site.accelerator == "cuda" and not site.driver_cuda:
         before = f"First [check the driver](README.md#install). {before}"
-    return [
-        before,
-        "",
-        "```sh",
-        install_command(site),
-        "```",
-        "",
-        f"{after}Then [start a run](README.md#start-a-run).",
-    ]
+    return [before, "", "```sh", command, "```", "", after]
 
 
-def _job_limits(site: Site) -> list[str]:
-    if not site.queues:
-        return []
-    lines = ["| Partition | QoS | Walltime | Nodes |", "| --- | --- | --- | --- |"]
-    for queue in site.queues:
-        nodes = f"{queue.min_nodes} to {queue.max_nodes}" if queue.max_nodes else f"from {queue.min_nodes}"
-        lines.append(f"| {queue.partition} | {queue.qos} | {queue.max_time} | {nodes} |")
-    return lines
+def _job_limit(queue: Queue) -> str:
+    names = {"partition": queue.partition, "QoS": queue.qos}
+    name = ", ".join(f"{kind} `{value}`" for kind, value in names.items() if value)
+    limits = [f"walltime {queue.max_time}"] if queue.max_time else []
+    if queue.min_nodes > 1:
+        limits.append(f"at least {queue.min_nodes} nodes")
+    if queue.max_nodes:
+        limits.append(f"at most {queue.max_nodes} node{'s' if queue.max_nodes > 1 else ''}")
+    return f"- {name}: {', '.join(limits) or 'none recorded'}"
 
 
 def _storage(folder: Folder) -> str:
