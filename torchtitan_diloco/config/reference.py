@@ -57,7 +57,8 @@ A value comes from the first of these places that sets it:
 5. the [default](#defaults) that the run began with
 6. the default of the installed release
 
-A key whose default is *absent* is optional. TOML has no null, so write `"none"` to unset such a key if a later place in this list sets it.
+A key whose default is *absent* is optional. TOML has no null, so write `"none"` to unset such a key if a later place in
+this list sets it.
 
 No number may be negative unless its type says so. The type *seconds* is a positive number of at most {longest_s:,}.
 """
@@ -164,9 +165,10 @@ A trainer that is started by hand needs `--island.id N`.
 _RETIRED = """\
 ## Keys that TorchTitan 0.3 cannot honour
 
-These keys of TorchTitan 0.2 are errors, whose messages give the remedy. A key is accepted if it has a value from this table or
-[one with an equivalent](upgrading.md#mapping-from-torchtitans-torchft-experiment). It is also accepted if nothing uses it, as with a
-`[quantize]` table whose name is not in `model.converters`, or the overlap of a pipeline that is not there.
+These keys of TorchTitan 0.2 are errors, whose messages give the remedy. A key is accepted if it has a value from this
+table or [one with an equivalent](upgrading.md#mapping-from-torchtitans-torchft-experiment). It is also accepted if
+nothing uses it, as with a `[quantize]` table whose name is not in `model.converters`, or the overlap of a pipeline that
+is not there.
 """
 
 _FAULT_TOLERANCE = """\

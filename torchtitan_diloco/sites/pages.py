@@ -19,9 +19,10 @@ REACH = {
 _GENERATED = "<!-- Generated: python -m torchtitan_diloco.sites.pages -->"
 _USUAL_COMMAND = install_command(Site())
 _FOR_ALL_SITES = f"""\
-`torchtitan-diloco slurm sites NAME` prints a profile. Each value is *documented* by the centre or the vendor, *seen* in public files of runs there, or *unsure*, as of the month
-shown. Centres change their configuration without notice, so check the values and [override those that differ](../guides/slurm.md#change-a-profile).
-You can also [add a cluster](../guides/slurm.md#add-a-cluster).
+`torchtitan-diloco slurm sites NAME` prints a profile. Each value is *documented* by the centre or the vendor, *seen* in
+public files of runs there, or *unsure*, as of the month shown. Centres change their configuration without notice, so
+check the values and [override those that differ](../guides/slurm.md#change-a-profile). You can also
+[add a cluster](../guides/slurm.md#add-a-cluster).
 
 ## Install
 
@@ -31,18 +32,22 @@ Unless the site's page gives another command, run this in a checkout, with Pytho
 {_USUAL_COMMAND}
 ```
 
-It installs PyTorch for CUDA 13, and most sites' drivers are not recorded. If `nvidia-smi` on a compute node shows CUDA 12,
-first run `export TORCH_INDEX_URL={CUDA_12_INDEX}`. You can instead build a [container image](../guides/slurm.md#container-images).
+It installs PyTorch for CUDA 13, and most sites' drivers are not recorded. If `nvidia-smi` on a compute node shows CUDA
+12, first run `export TORCH_INDEX_URL={CUDA_12_INDEX}`. You can instead build a
+[container image](../guides/slurm.md#container-images).
 
 ## Start a run
 
-If you follow [a first run on two clusters](../guides/first-cluster-run.md), the site's `commands.txt` connects to the hub and submits the jobs. Otherwise:
+If you follow [a first run on two clusters](../guides/first-cluster-run.md), the site's `commands.txt` connects to the
+hub and submits the jobs. Otherwise:
 
 1. Prepare the corpora and the tokenizer at the site, or [copy them](../guides/data.md#copy-a-corpus-to-a-cluster).
-2. If jobs reach only login nodes, run a [forwarder](../guides/hub.md#proxies-and-tunnels) on one, and set `proxy` in your own profile to the address that
-   it prints. If they reach nothing outside, use a [spool](../guides/spool.md). The job script sets a site's own HTTP proxy by itself.
+2. If jobs reach only login nodes, run a [forwarder](../guides/hub.md#proxies-and-tunnels) on one, and set `proxy` in
+   your own profile to the address that it prints. If they reach nothing outside, use a [spool](../guides/spool.md). The
+   job script sets a site's own HTTP proxy by itself.
 3. Set `slurm.account` if the profile has `account_required`.
-4. On a login node, [check the configuration](../guides/slurm.md#check-before-you-queue) and [submit the jobs](../guides/slurm.md#submit), both with `--site NAME`.
+4. On a login node, [check the configuration](../guides/slurm.md#check-before-you-queue) and
+   [submit the jobs](../guides/slurm.md#submit), both with `--site NAME`.
 """
 
 
