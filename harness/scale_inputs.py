@@ -33,11 +33,11 @@ def write_corpus(count: int) -> None:
     import numpy as np
 
     from torchtitan_diloco import assets
+    from torchtitan_diloco.config.tokenizer import tokenizer_sha256
     from torchtitan_diloco.data import stamp
     from torchtitan_diloco.data.corpus import Corpus
     from torchtitan_diloco.data.manifest import Counts, FileRecord, Manifest, TokenizerRecord
     from torchtitan_diloco.data.preparing.packing import Packer
-    from torchtitan_diloco.data.preparing.tokenizer import tokenizer_sha256
     from torchtitan_diloco.data.preparing.writer import CorpusWriter, rows_per_block
 
     folder = Path("corpus")

@@ -109,7 +109,7 @@ def _continue(folder: Path, options: Generate) -> str:
     import torch
     import transformers
 
-    from torchtitan_diloco.data.preparing.tokenizer_files import read_config
+    from torchtitan_diloco.config.tokenizer import read_config
     from torchtitan_diloco.export.tokenizer import GENERIC_CLASS
 
     transformers.logging.disable_progress_bar()

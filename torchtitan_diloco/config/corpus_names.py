@@ -13,6 +13,7 @@ from pathlib import Path
 
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.errors import UserError
 
 AUTO_ENDING = re.compile(r"\.auto-[0-9a-f]{8}$")
@@ -22,8 +23,6 @@ WITHOUT_BOS = "bos-left-out-by-default"
 
 def auto_ending(source: DataSource, tokenizer: str | Path, seq_len: int) -> str:
     """Return the ending of a source's path, which is equal at all sites. Raises UserError without the tokenizer."""
-    from torchtitan_diloco.data.preparing.tokenizer import tokenizer_sha256  # slow: imports Arrow
-
     bos = "tokenizer" if source.bos == "auto" else source.bos  # both prepare the same corpus
     options = [Path(source.prepare_from).name, source.text_key, source.format or "auto", bos]
     record = json.dumps([tokenizer_sha256(resolve(tokenizer)), seq_len, *options])
@@ -58,8 +57,13 @@ def rename_corpora(config: RunConfig, written: dict[str, str]) -> None:
 
 
 def _has_whole_code(path: str) -> bool:
-    from torchtitan_diloco.data.manifest import load_manifest  # that package imports this one
-
-    with suppress(UserError):
-        return load_manifest(path).input_format == "whole-code"
-    return False
+    """Read the one field of a corpus's manifest that its name depends on. `data.manifest` checks the others."""
+    try:
+        manifest = json.loads(Path(path, "manifest.json").read_bytes())
+    except (
+        OSError,
+        ValueError,
+        RecursionError,
+    ):  # the corpus is yet to be prepared, or opening it reports the damage
+        return False
+    return isinstance(manifest, dict) and manifest.get("input_format") == "whole-code"

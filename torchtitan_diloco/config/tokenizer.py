@@ -1,13 +1,23 @@
 """Locate and hash a configuration's tokenizer, including bundled ones."""
 
 import hashlib
+import json
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.errors import Absent, UserError, os_reason
 
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "merges.txt")
 """What TorchTitan's tokenizer reads, in its order of preference; vocab and merges belong together."""
+VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt")
+"""The files that TorchTitan's HuggingFaceTokenizer takes a vocabulary from; the first one alone if it is there."""
+SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "sep", "cls", "mask"))
+TRAINING_COPY = "training_tokenizer"
+"""Subfolder of an export that holds the tokenizer as it was in training, so that the run's corpora still fit."""
+EXPORTED_HASH = "exported.sha256"
+"""File in that subfolder. The copy stands for the exported tokenizer only while that has this hash."""
 
 
 def tokenizer_folder(hf_assets_path: str) -> Path:
@@ -41,3 +51,51 @@ def tokenizer_digest(hf_assets_path: str) -> str:
         digest.update(f"{file.name} {len(content)}\n".encode())
         digest.update(content)
     return digest.hexdigest()
+
+
+def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> str:
+    """Hash of everything that determines the ids of a text: vocabulary files and declared special tokens; no chat templates.
+
+    Corpora store this hash, and runs store `tokenizer_digest`, so neither can replace the other.
+    Raises UserError naming `setting` when the folder holds no tokenizer.
+    """
+    return _hash_files(training_folder(folder, setting), setting)
+
+
+def training_folder(folder: Path, setting: str) -> Path:
+    """Return the folder itself, or an export's copy of the tokenizer as it was in training."""
+    with suppress(OSError):  # only an export has that copy
+        if (folder / TRAINING_COPY / EXPORTED_HASH).read_bytes() == _hash_files(folder, setting).encode():
+            return folder / TRAINING_COPY
+    return folder
+
+
+def _hash_files(folder: Path, setting: str) -> str:
+    present = [name for name in VOCABULARY_FILES if (folder / name).is_file()]
+    if not present:
+        raise Absent(
+            f"{setting}: no tokenizer.json in {folder}; give a folder that holds a Hugging Face tokenizer"
+        )
+    used = present[:1] if present[0] == "tokenizer.json" else present
+    try:
+        content = {name: hashlib.sha256((folder / name).read_bytes()).hexdigest() for name in used}
+    except OSError as error:
+        raise UserError(f"{setting}: cannot read the tokenizer in {folder}: {os_reason(error)}") from error
+    config = read_config(folder / "tokenizer_config.json", setting)
+    special = {key: config[key] for key in (*SPECIAL_KEYS, "added_tokens_decoder") if config.get(key)}
+    return hashlib.sha256(json.dumps([content, special], sort_keys=True).encode()).hexdigest()
+
+
+def read_config(file: Path, setting: str) -> dict[str, Any]:
+    """Return the JSON object in ``file``, or {} if there is no such file."""
+    try:
+        config = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
+    except OSError as error:
+        raise UserError(
+            f"{setting}: cannot read the tokenizer in {file.parent}: {os_reason(error)}"
+        ) from error
+    except (ValueError, RecursionError) as error:
+        raise UserError(f"{setting}: {file} is not JSON ({error})") from error
+    if not isinstance(config, dict):
+        raise UserError(f"{setting}: {file} is not a JSON object")
+    return config

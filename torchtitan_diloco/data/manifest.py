@@ -31,7 +31,7 @@ class TokenizerRecord:
     """The tokenizer of the corpus."""
 
     sha256: str
-    """See tokenizer.tokenizer_sha256."""
+    """See config.tokenizer.tokenizer_sha256."""
     path: str
     """As given when the corpus was prepared; informational only."""
     vocab_size: Natural

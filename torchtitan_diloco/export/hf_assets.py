@@ -9,8 +9,9 @@ from typing import Any
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.config.tokenizer import read_config
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, open_tokenizer
-from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES, read_config
+from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES
 from torchtitan_diloco.data.reading.chat_template import ChatTemplate
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.special_ids import special_ids

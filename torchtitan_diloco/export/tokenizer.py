@@ -7,15 +7,10 @@ from pathlib import Path
 
 from tokenizers import Tokenizer, processors
 
+from torchtitan_diloco.config.tokenizer import EXPORTED_HASH, TRAINING_COPY, read_config, tokenizer_sha256
 from torchtitan_diloco.data.preparing.encoding import special_ids_around
-from torchtitan_diloco.data.preparing.tokenizer import (
-    EXPORTED_HASH,
-    TRAINING_COPY,
-    CorpusTokenizer,
-    load_tokenizer,
-    tokenizer_sha256,
-)
-from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, read_config, token_text
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, load_tokenizer
+from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, token_text
 
 SETTING = "model.hf_assets_path"
 GENERIC_CLASS = "PreTrainedTokenizerFast"

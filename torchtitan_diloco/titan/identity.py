@@ -10,8 +10,7 @@ from typing import Any
 from torchtitan.models.common.moe import MoE
 
 from torchtitan_diloco.config import hf_fields
-from torchtitan_diloco.config.tokenizer import tokenizer_digest
-from torchtitan_diloco.data.preparing.tokenizer import training_folder
+from torchtitan_diloco.config.tokenizer import tokenizer_digest, training_folder
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.shape import fields_of, shape_of
 from torchtitan_diloco.titan.tokenizer import SETTING, Tokenizer

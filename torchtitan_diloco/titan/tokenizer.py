@@ -13,9 +13,9 @@ from jinja2 import nodes
 from tokenizers import AddedToken
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
+from torchtitan_diloco.config.tokenizer import SPECIAL_KEYS
 from torchtitan_diloco.data.preparing.tokenizer_files import (
     GENERATION_MARK,
-    SPECIAL_KEYS,
     chat_templates,
     declared_tokens,
     infer_eos_id,

@@ -9,7 +9,8 @@ from tokenizers import Tokenizer, processors
 
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.catalog import flavor_shape
-from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, tokenizer_sha256, training_folder
+from torchtitan_diloco.config.tokenizer import tokenizer_sha256, training_folder
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.export.hf_assets import write_assets
 
 BOS, EOS = "<|begin_of_text|>", "<|end_of_text|>"

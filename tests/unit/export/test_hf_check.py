@@ -21,7 +21,8 @@ from torchtitan_diloco.cli.generate import Generate, generate
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.catalog import flavor_shape
-from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, tokenizer_sha256
+from torchtitan_diloco.config.tokenizer import tokenizer_sha256
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.export import hf_assets
 from torchtitan_diloco.export.hf_assets import NotForTransformers, write_assets
 from torchtitan_diloco.findings import checks

@@ -14,8 +14,8 @@ from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import preflight
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.manifest import FORMAT_VERSION, Counts, FileRecord, Manifest, TokenizerRecord
-from torchtitan_diloco.data.preparing.tokenizer import tokenizer_sha256
 from torchtitan_diloco.preflight import disk_space
 from torchtitan_diloco.preflight.rows import Row
 from torchtitan_diloco.preflight.site import site_rows

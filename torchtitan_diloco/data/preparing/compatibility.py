@@ -5,10 +5,10 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.manifest import Manifest, sha256_file
 from torchtitan_diloco.data.preparing.inputs import matches
 from torchtitan_diloco.data.preparing.sources import named_files, source_name
-from torchtitan_diloco.data.preparing.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.stamp import source_stamp
 from torchtitan_diloco.errors import Finding, UserError
 

@@ -18,6 +18,7 @@ from typing import get_args
 from torchtitan_diloco import assets
 from torchtitan_diloco.config.corpus_names import WITHOUT_BOS
 from torchtitan_diloco.config.schema.diloco import Bos, InputFormat
+from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.atomic import appearing_folder, exclusive, publish, remove_leftovers
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.manifest import (
@@ -43,7 +44,7 @@ from torchtitan_diloco.data.preparing.inputs import is_saved_dataset, skipped_no
 from torchtitan_diloco.data.preparing.packing import Packer, Tokens
 from torchtitan_diloco.data.preparing.parts import Parts, Recipe, identity
 from torchtitan_diloco.data.preparing.sources import BATCH_CHARACTERS, Sources
-from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, tokenizer_sha256
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
 from torchtitan_diloco.data.preparing.writer import MAX_SEQ_LEN, CorpusWriter, rows_per_block
 from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once

@@ -1,65 +1,20 @@
 """Batch tokenization with TorchTitan's tokenizer class, and the hash that identifies a tokenizer."""
 
-import hashlib
-import json
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
+from torchtitan_diloco.config.tokenizer import TRAINING_COPY, tokenizer_sha256, training_folder
 from torchtitan_diloco.data.preparing.encoding import Encoder
-from torchtitan_diloco.data.preparing.tokenizer_files import (
-    ASSETS,
-    MORE_TEMPLATES,
-    SPECIAL_KEYS,
-    VOCABULARY_FILES,
-    read_config,
-)
-from torchtitan_diloco.errors import Absent, UserError, os_reason
+from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import tokenizer_class
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
-
-TRAINING_COPY = "training_tokenizer"
-"""Subfolder of an export that holds the tokenizer as it was in training, so that the run's corpora still fit."""
-EXPORTED_HASH = "exported.sha256"
-"""File in that subfolder. The copy stands for the exported tokenizer only while that has this hash."""
-
-
-def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> str:
-    """Hash of everything that determines the ids of a text: vocabulary files and declared special tokens; no chat templates.
-
-    Raises UserError naming `setting` when the folder holds no tokenizer.
-    """
-    return _hash_files(training_folder(folder, setting), setting)
-
-
-def training_folder(folder: Path, setting: str) -> Path:
-    """Return the folder itself, or an export's copy of the tokenizer as it was in training."""
-    with suppress(OSError):
-        if (folder / TRAINING_COPY / EXPORTED_HASH).read_bytes() == _hash_files(folder, setting).encode():
-            return folder / TRAINING_COPY
-    return folder
-
-
-def _hash_files(folder: Path, setting: str) -> str:
-    present = [name for name in VOCABULARY_FILES if (folder / name).is_file()]
-    if not present:
-        raise Absent(
-            f"{setting}: no tokenizer.json in {folder}; give a folder that holds a Hugging Face tokenizer"
-        )
-    used = present[:1] if present[0] == "tokenizer.json" else present
-    try:
-        content = {name: hashlib.sha256((folder / name).read_bytes()).hexdigest() for name in used}
-    except OSError as error:
-        raise UserError(f"{setting}: cannot read the tokenizer in {folder}: {os_reason(error)}") from error
-    config = read_config(folder / "tokenizer_config.json", setting)
-    special = {key: config[key] for key in (*SPECIAL_KEYS, "added_tokens_decoder") if config.get(key)}
-    return hashlib.sha256(json.dumps([content, special], sort_keys=True).encode()).hexdigest()
 
 
 def load_tokenizer(file: Path, setting: str) -> "Tokenizer":

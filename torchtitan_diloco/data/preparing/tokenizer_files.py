@@ -1,19 +1,17 @@
 """Find a tokenizer by folder, file or Hugging Face Hub name, and read its special tokens and chat templates."""
 
-import json
 import os
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.errors import Absent, UserError, os_reason
+from torchtitan_diloco.config.tokenizer import VOCABULARY_FILES, read_config
+from torchtitan_diloco.errors import Absent, UserError
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-# Files that TorchTitan's HuggingFaceTokenizer takes a vocabulary from; the first one alone if it is there.
-VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt")
 _CONFIG_FILES = ("tokenizer_config.json", "special_tokens_map.json", "config.json")
 TOKENIZER_FILES = (*VOCABULARY_FILES, *_CONFIG_FILES)
 ASSETS = (
@@ -23,7 +21,6 @@ ASSETS = (
 """Files of a Hugging Face model besides the weights and config.json."""
 MORE_TEMPLATES = "additional_chat_templates"
 """Subfolder in which transformers saves the named chat templates."""
-SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "sep", "cls", "mask"))
 GENERATION_MARK = "\ufdd0generation\ufdd1"
 """Stands for a generation tag in a rendered chat template. Unicode reserves these characters for internal use."""
 HUB_NAME = r"\w[\w.-]*/[\w.-]+"
@@ -56,21 +53,6 @@ def download(given: str, patterns: list[str], setting: str) -> str:
         raise Absent(
             f"{setting}: {given} is not a folder, and cannot be downloaded from the Hugging Face Hub: {reason}"
         ) from error
-
-
-def read_config(file: Path, setting: str) -> dict[str, Any]:
-    """Return the JSON object in ``file``, or {} if there is no such file."""
-    try:
-        config = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
-    except OSError as error:
-        raise UserError(
-            f"{setting}: cannot read the tokenizer in {file.parent}: {os_reason(error)}"
-        ) from error
-    except (ValueError, RecursionError) as error:
-        raise UserError(f"{setting}: {file} is not JSON ({error})") from error
-    if not isinstance(config, dict):
-        raise UserError(f"{setting}: {file} is not a JSON object")
-    return config
 
 
 def token_text(token: Any) -> Any:

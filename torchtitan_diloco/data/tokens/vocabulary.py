@@ -7,19 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.config.tokenizer import read_config, tokenizer_sha256, training_folder
 from torchtitan_diloco.data.preparing.encoding import special_ids_around
-from torchtitan_diloco.data.preparing.tokenizer import (
-    load_tokenizer,
-    open_tokenizer,
-    tokenizer_sha256,
-    training_folder,
-)
-from torchtitan_diloco.data.preparing.tokenizer_files import (
-    TOKENIZER_FILES,
-    infer_eos_id,
-    read_config,
-    token_text,
-)
+from torchtitan_diloco.data.preparing.tokenizer import load_tokenizer, open_tokenizer
+from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, infer_eos_id, token_text
 from torchtitan_diloco.errors import UserError
 
 _SETTING = "model.hf_assets_path"

@@ -14,7 +14,8 @@ from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.parsing.shell_words import double_quoted
 from torchtitan_diloco.config.schema.catalog import unknown_model
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME, VOCABULARY_FILES
+from torchtitan_diloco.config.tokenizer import VOCABULARY_FILES
+from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.planning.model_size import approximate_shape, parameter_count
 from torchtitan_diloco.sites.site_folder import PROGRAM, path_argument
