@@ -12,8 +12,8 @@ from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
 from torchtitan_diloco.cli.export import AverageOption, select
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
-from torchtitan_diloco.config.validation.held_out import overlap_warnings
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.findings.inputs import overlap_warnings
 from torchtitan_diloco.observe.scores import Score, describe, scores, source_fields, with_perplexity
 
 if TYPE_CHECKING:

@@ -17,8 +17,6 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.lighthouse import is_queued
 from torchtitan_diloco.config.validation.merging import merging_warnings
-from torchtitan_diloco.config.validation.model import shape_problems
-from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.config.validation.warnings import setting_notes
@@ -32,7 +30,8 @@ from torchtitan_diloco.data.reading.checks import (
 )
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.hf_export import export_findings, is_worth_importing
-from torchtitan_diloco.findings.model import ModelFacts
+from torchtitan_diloco.findings.inputs import absent_paths, overlap_warnings
+from torchtitan_diloco.findings.model import ModelFacts, shape_problems
 from torchtitan_diloco.findings.warm_start import warm_start_findings
 from torchtitan_diloco.net.reachability import ADDRESS_FILE, NO_SPOOL_FOLDER, moved_address, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
@@ -206,6 +205,14 @@ def documents(run: Subject) -> Iterator[str]:
         yield from document_warnings(view)
 
 
+def held_out(run: Subject) -> Iterator[str]:
+    """Compare each island's validation corpus with the sources of all islands."""
+    config = run.resolved.config
+    for view in island_configs(config):
+        if view.validation.enable and view.validation.dataset_path:
+            yield from overlap_warnings(config, view.validation.dataset_path, "validation.dataset_path")
+
+
 def island_files(run: Subject) -> Iterator[str]:
     if run.is_one_island:
         yield from _errors(unexpanded(run.config, island_paths(run.config)))
@@ -293,6 +300,7 @@ ALL: tuple[Check, ...] = (
     callbacks,
     milestone_command,
     documents,
+    held_out,
     branch,
     initial_weights,
     stored_run,

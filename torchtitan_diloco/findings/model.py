@@ -1,15 +1,19 @@
 """Check a configuration against its model. Building the model takes seconds, so the catalog is used where it suffices."""
 
+import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from torchtitan_diloco.checkpoint.initial_tensors import Shapes
+from torchtitan_diloco.config.own_tokenizer import own_tokenizer
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape, configured_shape
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.config.validation.param_groups import group_findings
-from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.planning.model_size import approximate_shape, known_shape, tensor_shapes
 
 if TYPE_CHECKING:
@@ -117,3 +121,44 @@ def checked_shape(config: RunConfig) -> Shape:
 def saved_tensors(model: "BlankModel") -> Shapes:
     """Return the shapes of a model's tensors in Hugging Face's format."""
     return {name: tuple(tensor.shape) for name, tensor in model.adapter().to_hf(model.blank).items()}
+
+
+def shape_problems(config: RunConfig, shape: Shape) -> Iterator[Finding]:
+    """Yield a message for each of an island's settings that does not fit the model."""
+    needed = _tokenizer_size(config.model.hf_assets_path)
+    if needed > shape.vocab_size and _may_use_all_tokens(config):
+        yield Finding(
+            f"model.vocab_size: the model's vocabulary has {shape.vocab_size} entries, but the tokenizer "
+            f"{config.model.hf_assets_path} has {needed}",
+            "set it to at least as many",
+        )
+    if 0 < shape.max_seq_len < config.training.seq_len:
+        yield Finding(
+            "training.seq_len: exceeds the model's context length", f"set it to at most {shape.max_seq_len}"
+        )
+    if shape.tie_embeddings and config.parallelism.pipeline_parallel_degree > 1:
+        yield Finding(
+            "parallelism.pipeline_parallel_degree: must be 1 for a model with tied embeddings", "set it to 1"
+        )
+    if (heads := shape.n_kv_heads or shape.n_heads) % config.parallelism.tensor_parallel_degree:
+        yield Finding(
+            f"parallelism.tensor_parallel_degree: must divide the model's {heads} key/value heads",
+            "choose a divisor",
+        )
+
+
+def _may_use_all_tokens(config: RunConfig) -> bool:
+    """Token files need only the ids that occur in them, which the island checks at startup."""
+    from torchtitan_diloco.data.tokens.listing import only_token_files  # slow: imports NumPy
+
+    return not (only_token_files(config) or own_tokenizer(config))
+
+
+def _tokenizer_size(path: str) -> int:
+    """Return the number of token ids, or 0 if this machine has no readable tokenizer.json."""
+    try:
+        document = json.loads(Path(tokenizer_folder(path), "tokenizer.json").read_bytes())
+        added = (token["id"] + 1 for token in document.get("added_tokens", ()))
+        return max([len(document["model"]["vocab"]), *added])
+    except (UserError, OSError, ValueError, LookupError, TypeError, AttributeError):
+        return 0

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from torchtitan_diloco import findings
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import DataConfig, DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.data.corpus import Sequences
@@ -83,7 +84,10 @@ def test_named_data_takes_precedence_over_the_share(
 def test_validating_on_training_data_gets_a_warning(tmp_path, monkeypatch) -> None:
     def warns(*lines: str) -> bool:
         (tmp_path / "run.toml").write_text("\n".join(["validation.enable = true", *lines]))
-        return any("not a held-out loss" in note for note in load_config("run.toml").notes)
+        return any(
+            "not a held-out loss" in each
+            for each in findings.check(load_config("run.toml"), findings.TRAINER)
+        )
 
     monkeypatch.chdir(tmp_path)
     for name, text in {"a": "the king " * 9, "b": "the land " * 9, "c": "the king " * 9 + "\n"}.items():

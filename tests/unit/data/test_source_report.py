@@ -12,12 +12,12 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.config.validation.held_out import overlap_warnings
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.framing import IGNORED, reframed, trains_with_bos
 from torchtitan_diloco.data.reading.run_sources import open_sources
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.findings.inputs import overlap_warnings
 from torchtitan_diloco.planning.epochs import estimated_island_tokens, source_uses
 
 SEQ_LEN = 8

@@ -1,13 +1,19 @@
-"""Find missing paths: a warning during validation, an error at startup."""
+"""Check the files that a run reads: whether they are here, and whether validation data is also training data."""
 
 import glob
+import os
 from collections.abc import Iterator
+from contextlib import suppress
 
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.own_tokenizer import lacks_tokenizer_files
 from torchtitan_diloco.config.parsing.expansion import Unexpanded, island_paths, unexpanded
+from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.config.validation.held_out import HOLD_OUT, NOT_HELD_OUT
+from torchtitan_diloco.data.divided.index import PARTS, is_divided, part_folder
+from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.errors import Finding, UserError
 
 _BRING = "copy it here, or correct the path"
@@ -54,3 +60,31 @@ def _absent(path: str) -> bool:
         return not isinstance(path, Unexpanded) and not resolve(path).exists()
     except (OSError, ValueError, UserError):
         return True
+
+
+def overlap_warnings(config: RunConfig, corpus: str, setting: str) -> list[Finding]:
+    """Return a warning for each source that is ``corpus``, is a copy of it, or has an input file in common with it."""
+    marks = _marks(corpus)
+    paths = dict.fromkeys(source.path for own in island_configs(config) for source in own.data.sources)
+    return [
+        Finding(f"{setting}: {corpus} holds data of the training source {path}, {NOT_HELD_OUT}", HOLD_OUT)
+        for path in paths
+        if marks & _marks(path)
+    ]
+
+
+def _marks(corpus: str) -> set[str]:
+    """Identify a corpus by its path and, if it is on this machine, by its contents and input files."""
+    from torchtitan_diloco.data.tokens.listing import find_files, is_token_source  # slow: imports NumPy
+
+    marks = set()
+    with suppress(UserError, OSError, ValueError):  # the corpus is elsewhere, or other checks report it
+        marks.add(os.path.realpath(corpus).removesuffix(".bin").removesuffix(".idx"))
+        if is_divided(corpus):
+            return marks.union(*(_marks(str(part_folder(corpus, number))) for number in range(PARTS)))
+        if is_token_source(corpus):
+            return marks | {os.path.realpath(file) for file in find_files(corpus)}
+        manifest = load_manifest(corpus)
+        marks.add(manifest.content_sha256)
+        marks |= {f"{file.sha256} {manifest.text_key}" for file in manifest.sources if file.bytes}
+    return marks
