@@ -31,8 +31,7 @@ from torchtitan_diloco.config.timeouts import join_timeout_setting
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.heartbeat import Heartbeat
 from torchtitan_diloco.hub.restarts import supervise
-from torchtitan_diloco.launcher.checks import require_torchft
-from torchtitan_diloco.launcher.rendezvous import join_timeout_s
+from torchtitan_diloco.launcher.rendezvous import join_timeout_s, require_torchft
 from torchtitan_diloco.listening import bracketed, is_loopback
 from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
 from torchtitan_diloco.net.port_file import write_port

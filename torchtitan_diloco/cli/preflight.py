@@ -19,20 +19,18 @@ from torchtitan_diloco import findings
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
 from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.folders import hub_folder
-from torchtitan_diloco.config.load import Resolved, load_config
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, island_paths, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.observe.events import RESTARTED
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.resources import has_hub
 from torchtitan_diloco.planning.scenario import build_scenario
 from torchtitan_diloco.preflight.hub_host import hub_host_rows
-from torchtitan_diloco.preflight.job import is_first_node, job_rows
-from torchtitan_diloco.preflight.node import await_released_gpus, defect
+from torchtitan_diloco.preflight.node import await_released_gpus, defect, is_first_node
 from torchtitan_diloco.preflight.rows import Row
-from torchtitan_diloco.preflight.site import site_rows
 from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.slurm.nodes import note
 
@@ -107,14 +105,15 @@ def main(argv: Sequence[str]) -> int:
     if os.environ.get(RESTARTED):  # the island's own exiting ranks must not get a healthy node excluded
         await_released_gpus()
     until = time.monotonic() + max(LEAST_S, LIMIT_S - (time.time() - psutil.Process().create_time()))
-    rows = (
-        site_rows(config, run, profile, options.file, until)
-        if profile
-        else job_rows(config, run, until + options.wait)
-    )
+    purpose = findings.LOGIN_NODE if profile else findings.COMPUTE_NODE
+    wait_s = 0.0 if profile else options.wait
+    rows = findings.probe(loaded, purpose, island=config.island.id, site=profile, until=until + wait_s)
     if is_first_node():
         if options.leave_out is None:  # in a job, the trainer prints the findings
-            rows += _settings_rows(loaded, config.island.id, until)
+            # This follows the probes, which would fail if it delayed them.
+            limit_s = max(SETTINGS_S, until - time.monotonic())
+            found = findings.check(loaded, purpose, island=config.island.id, site=profile, limit_s=limit_s)
+            rows += _settings_rows(found, rows, options.file)
         show(rows, console)
     else:  # other nodes print only their problems
         tell(rows, console, f"{os.uname().nodename}: ")
@@ -123,17 +122,14 @@ def main(argv: Sequence[str]) -> int:
     return _exit_code(rows)
 
 
-def _settings_rows(resolved: Resolved, island: int, until: float) -> list[Row]:
-    """Print the warnings about the settings, and return a row for each error.
-
-    This follows the probes, which would fail if it delayed them.
-    """
-    limit_s = max(SETTINGS_S, until - time.monotonic())
-    found = findings.check(resolved, findings.PREFLIGHT, island=island, limit_s=limit_s)
-    print_findings([each for each in found if each.severity != "error"])
+def _settings_rows(found: Sequence[Finding], probed: Sequence[Row], file: Path) -> list[Row]:
+    """Print the warnings that the probes have not shown, and return a row for each such error."""
+    seen = {row.seen for row in probed}
+    new = [each for each in found if each.message not in seen]
+    print_findings([each for each in new if each.severity != "error"])
     return [
-        Row("settings", "here", str(resolved.path), "fail", each.message, each.remedy)
-        for each in findings.errors_in(found)
+        Row("settings", "here", str(file), "fail", each.message, each.remedy)
+        for each in findings.errors_in(new)
     ]
 
 

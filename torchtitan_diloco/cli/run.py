@@ -13,7 +13,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
+from torchtitan_diloco.config.validation.rules import require_ranks
 from torchtitan_diloco.errors import EXIT_DONE, UserError
 from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
 from torchtitan_diloco.launcher.display import say
@@ -72,13 +72,6 @@ def island_ranks(ranks: str | None, config: RunConfig) -> dict[int, int]:
     if ranks is not None:
         return dict(zip(ids, parse_ranks(ranks, len(ids)), strict=True))
     return dict.fromkeys(ids, 1) | {table.id: table.nodes * (table.ranks or 1) for table in config.islands}
-
-
-def require_ranks(config: RunConfig, ranks: int) -> None:
-    """Raises UserError where the settings of an island do not fit its number of processes."""
-    broken = [f"{keys[0]}: {message}" for keys, message in broken_relations(config, ranks) if WORLD in keys]
-    if broken:
-        raise UserError("\n".join(f"island {config.island.id}: {line}" for line in broken))
 
 
 def request_of(

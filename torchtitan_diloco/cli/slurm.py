@@ -19,25 +19,21 @@ from torchtitan_diloco.config import dump
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.reading.checks import (
-    unverified_corpora,
-)
-from torchtitan_diloco.errors import Finding, UserError, unwritable
+from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
-from torchtitan_diloco.net.reachability import missing_rendezvous
 from torchtitan_diloco.observe.chain_record import record_chain
 from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.observe.summary.stored import by_island
 from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
-from torchtitan_diloco.sites.network import broken_at, broken_transport, config_at, kind_at, sites_of
+from torchtitan_diloco.sites.network import kind_at
 from torchtitan_diloco.slurm import client, finding
 from torchtitan_diloco.slurm.chain import Chain
 from torchtitan_diloco.slurm.gap_job import match_gap_job
 from torchtitan_diloco.slurm.job import GAP, Job
 from torchtitan_diloco.slurm.publish_trial import choose_publish_options
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, DRAINED
-from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice, min_nodes_problem
+from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice
 from torchtitan_diloco.slurm.script import script_of, script_paths
 from torchtitan_diloco.slurm.stopping import stop_island
 
@@ -134,7 +130,6 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     # These import HTTP clients and NumPy, which would take most of the time of `slurm status`.
     from torchtitan_diloco import findings
     from torchtitan_diloco.cli.preflight import island_of
-    from torchtitan_diloco.cli.run import require_ranks
 
     if options.chain < 1:
         raise UserError(f"--chain {options.chain}: give a number above 0")
@@ -154,43 +149,24 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         load_site(options.site, options.file)  # report an unknown site before selecting the island
     config = island_of(run, options.island, options.site)
     profile = load_site(site_of(options, config), options.file)
-    sites = sites_of(run, options.file) | {config.island.id: profile}
-    if broken := [*broken_transport(config, sites)] or [*map(Finding.of, broken_at(config, profile))]:
-        raise UserError("\n".join(broken))
     job = Job.of_island(config, profile)
     require_expanded(config, script_paths(job))
-    require_ranks(config, job.nodes * job.ranks)
-    if problem := min_nodes_problem(config, job.nodes, job.ranks):
-        raise UserError(problem)
-    if len(job.node_counts) > 1:
-        warn(f"slurm.min_nodes: {batch_notice(batch_effect(config), job.node_counts[-1], job.nodes)}")
-    if config.slurm.time_min and not config.slurm.backfill:
-        raise UserError(
-            "slurm.time_min has no effect without slurm.backfill; set that to true, or leave it out"
-        )
     if config.slurm.requeue and options.chain > 1:
         raise UserError(
             f"--chain {options.chain}: with slurm.requeue a single job requeues itself; use only one of the two"
         )
-    found = findings.check(
-        resolved, findings.DRY_SUBMIT if options.dry_run else findings.SUBMIT, island=config.island.id
-    )
-    # The rest concerns this job at this site, which the run's file need not name.
-    found += unverified_corpora(config)
-    kind = kind_at(config, profile)
-    refusals = list(job.refusals())
-    if lacks := missing_rendezvous(config_at(config, profile)):
-        refusals.append((Finding.of(lacks), True))
-    found += [
-        why.with_severity("error" if sure and not options.dry_run else "warning") for why, sure in refusals
-    ]
+    purpose = findings.DRY_SUBMIT if options.dry_run else findings.SUBMIT
+    found = findings.check(resolved, purpose, island=config.island.id, site=profile)
     findings.require_no_errors(found)
     print_findings(found)
+    if len(job.node_counts) > 1:
+        warn(f"slurm.min_nodes: {batch_notice(batch_effect(config), job.node_counts[-1], job.nodes)}")
     gap = None
     if config.slurm.backfill:
         from torchtitan_diloco.cli.backfill import gap_job_of
 
         gap = gap_job_of(job, run, options.file, lambda words: print(f"note: {words}", file=sys.stderr))
+    kind = kind_at(config, profile)
     if kind != config.transport.kind:
         warn(
             f'transport.kind = "{kind}" for this island: {profile.name} has no outbound network (docs/guides/spool.md)'

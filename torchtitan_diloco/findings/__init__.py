@@ -4,7 +4,7 @@ Loading has already refused what no machine accepts. The checks here also look a
 `Purpose` says which of their errors prove that a command cannot succeed.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import get_args
 
@@ -12,8 +12,10 @@ from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.validation.errors import ConfigError
 from torchtitan_diloco.errors import Finding, Severity, UserError
 from torchtitan_diloco.findings import checks
-from torchtitan_diloco.findings.checks import Check, Subject
+from torchtitan_diloco.findings.checks import Check, Probes, Subject
+from torchtitan_diloco.preflight.rows import Row, look
 from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.sites.load import Profile
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +30,8 @@ class Purpose:
     """Whether to build a model that the catalog does not describe well enough, which takes seconds."""
     may_connect: bool = False
     """Whether to ask the run's hub for its settings."""
+    probes: tuple[Probes, ...] = ()
+    """The probes of this machine, which `probe` runs."""
 
     def only_stopping(self) -> "Purpose":
         """Return this purpose without the checks that cannot stop the command."""
@@ -40,26 +44,40 @@ _FATAL_ANYWHERE = (
     checks.initial_weights,
     checks.own_code,
 )
+_OF_DATA = (checks.batches, checks.conversations)
 _BEFORE_A_JOB = (
     checks.island_files,
     checks.hub_files,
     checks.corpus_shares,
     checks.corpus_options,
     checks.stored_run,
+    *_OF_DATA,
 )
 """The checks that are left to the command that queues or starts a job, or to the job itself."""
 
 VALIDATE = Purpose(stops_at=checks.ALL, may_import_torch=True, may_connect=True)
-SWEEP = replace(VALIDATE, skips=(checks.hf_export,))
+SWEEP = replace(VALIDATE, skips=(checks.hf_export, checks.batches))
 RUN = Purpose(
-    stops_at=(*_FATAL_ANYWHERE, checks.software, checks.corpora, checks.callbacks),
-    skips=(checks.sites, *_BEFORE_A_JOB),
+    stops_at=(
+        *_FATAL_ANYWHERE,
+        checks.software,
+        checks.corpora,
+        checks.callbacks,
+        checks.local_islands,
+        checks.milestone_command,
+    ),
+    skips=(checks.sites, checks.slurm_job, *_BEFORE_A_JOB),
 )
+PREPARED = Purpose(stops_at=_OF_DATA).only_stopping()
+"""The checks that `run` adds once it has prepared the corpora."""
 PLAN = Purpose(skips=(*_BEFORE_A_JOB, checks.placeholders, checks.estimates))
 HUB_HOST = Purpose(skips=(*_BEFORE_A_JOB, checks.callbacks, checks.milestone_command))
 SUBMIT = Purpose(
     stops_at=(
         *_FATAL_ANYWHERE,
+        *_OF_DATA,
+        checks.slurm_job,
+        checks.site_limits,
         checks.corpora,
         checks.corpus_shares,
         checks.corpus_options,
@@ -71,11 +89,22 @@ SUBMIT = Purpose(
     may_import_torch=True,
     may_connect=True,
 )
-DRY_SUBMIT = replace(SUBMIT, stops_at=_FATAL_ANYWHERE, may_connect=False)
-PREFLIGHT = Purpose(stops_at=_FATAL_ANYWHERE, skips=_BEFORE_A_JOB)
+DRY_SUBMIT = replace(SUBMIT, stops_at=(*_FATAL_ANYWHERE, checks.slurm_job), may_connect=False)
+LOGIN_NODE = Purpose(
+    stops_at=SUBMIT.stops_at,
+    skips=(checks.hub_files, checks.island_files, checks.site_limits),
+    probes=(checks.places, checks.login_node),
+)
+"""`preflight --site` stops where `slurm submit` would. Its probes replace the checks of the island's files and limits."""
+COMPUTE_NODE = Purpose(
+    stops_at=(*_FATAL_ANYWHERE, checks.corpora),
+    skips=_BEFORE_A_JOB,
+    probes=(checks.compute_node, checks.places, checks.network),
+)
 TRAINER = Purpose(
     skips=(
         checks.sites,
+        checks.slurm_job,
         *_BEFORE_A_JOB,
         checks.corpora,
         checks.callbacks,
@@ -93,16 +122,25 @@ def check(
     purpose: Purpose = VALIDATE,
     *,
     island: int | None = None,
+    site: Profile | None = None,
+    local_ranks: Mapping[int, int] | None = None,
     limit_s: float | None = None,
 ) -> list[Finding]:
     """Return each finding once: the errors, then the warnings, then the notes.
 
     Args:
         island: The island to check. By default, the one that ``resolved`` selects, or all.
+        site: The site at which that island's job would run.
+        local_ranks: The processes by island id, if the command starts the islands on this machine.
         limit_s: Return what has been found after this time, since a shared file system can be slow.
     """
     subject = Subject(
-        resolved, island, may_import_torch=purpose.may_import_torch, may_connect=purpose.may_connect
+        resolved,
+        island,
+        site=site,
+        local_ranks=local_ranks,
+        may_import_torch=purpose.may_import_torch,
+        may_connect=purpose.may_connect,
     )
     found: list[Finding] = []
 
@@ -125,6 +163,14 @@ def check(
                 )
             )
     return list(dict.fromkeys(sorted(found, key=lambda finding: get_args(Severity).index(finding.severity))))
+
+
+def probe(
+    resolved: Resolved, purpose: Purpose, *, island: int, site: Profile | None, until: float
+) -> list[Row]:
+    """Run the purpose's probes concurrently, before the monotonic deadline ``until``."""
+    subject = Subject(resolved, island, site=site)
+    return look([each for probes in purpose.probes for each in probes(subject)], until)
 
 
 def _apply(one: Check, subject: Subject, purpose: Purpose) -> Iterator[Finding]:

@@ -1,7 +1,11 @@
-"""The checks of a loaded configuration. Each yields findings, or plain text for a warning, or raises UserError."""
+"""The checks of a loaded configuration, and of the machine that is to run it.
+
+A check yields findings, or plain text for a warning, or raises UserError. The probes at the end give the rows of
+`preflight`, which also show what is in order.
+"""
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -9,15 +13,23 @@ from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.milestone_command import SETTING
 from torchtitan_diloco.checkpoint.publishers import runs_at_island
 from torchtitan_diloco.config.folders import LAUNCH_RECORD, hub_folder, island_folder, run_folder
-from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
+from torchtitan_diloco.config.parsing.expansion import (
+    HUB_PATHS,
+    SLURM_PATHS,
+    island_paths,
+    require_expanded,
+    unexpanded,
+)
 from torchtitan_diloco.config.parsing.islands import for_island, island_configs
 from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import FLEX_HEAD_DIM
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.lighthouse import is_queued
 from torchtitan_diloco.config.validation.merging import merging_warnings
 from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
+from torchtitan_diloco.config.validation.rules import require_ranks
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.config.validation.warnings import setting_notes
 from torchtitan_diloco.data.reading.checks import (
@@ -27,21 +39,40 @@ from torchtitan_diloco.data.reading.checks import (
     option_problems,
     share_problems,
     unprepared_sources,
+    unverified_corpora,
 )
+from torchtitan_diloco.data.reading.source_weights import stored_sequences
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.hf_export import export_findings, is_worth_importing
-from torchtitan_diloco.findings.inputs import absent_paths, overlap_warnings
+from torchtitan_diloco.findings.inputs import (
+    absent_paths,
+    overlap_warnings,
+    require_conversations,
+    require_full_batches,
+)
 from torchtitan_diloco.findings.model import ModelFacts, shape_problems
 from torchtitan_diloco.findings.warm_start import warm_start_findings
-from torchtitan_diloco.net.reachability import ADDRESS_FILE, NO_SPOOL_FOLDER, moved_address, no_spool_folder
+from torchtitan_diloco.net.reachability import (
+    ADDRESS_FILE,
+    NO_SPOOL_FOLDER,
+    missing_rendezvous,
+    moved_address,
+    needs_hub,
+    no_spool_folder,
+)
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.outer.defaults import Source
 from torchtitan_diloco.planning.batches import estimated_shares, share_warnings
 from torchtitan_diloco.planning.epochs import epoch_warnings, estimated_island_tokens, source_uses
 from torchtitan_diloco.planning.length import estimated_clock_warnings
 from torchtitan_diloco.planning.model_size import approximate_shape, parameter_count
-from torchtitan_diloco.sites.load import site_names
-from torchtitan_diloco.sites.network import broken_transport, sites_of
+from torchtitan_diloco.preflight.connections import require_free_port
+from torchtitan_diloco.preflight.paths import place_probes
+from torchtitan_diloco.preflight.rows import Probe
+from torchtitan_diloco.sites.load import Profile, site_names
+from torchtitan_diloco.sites.network import broken_transport, config_at, sites_of, transport_errors
+from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.slurm.restarts import min_nodes_problem
 from torchtitan_diloco.user_command import require_program
 
 
@@ -51,11 +82,20 @@ class Subject:
     Attributes:
         config: The settings of the selected island, or else of the run.
         views: The settings of the selected island, or else of each island.
+        job: The selected island's Slurm job, if the command names a site.
+        local_ranks: The processes by island id, if the command starts the islands on this machine.
         wrong_names: Errors from building the model that any machine would give. `tensors` reports them.
     """
 
     def __init__(
-        self, resolved: Resolved, island: int | None, *, may_import_torch: bool, may_connect: bool = False
+        self,
+        resolved: Resolved,
+        island: int | None,
+        *,
+        site: Profile | None = None,
+        local_ranks: Mapping[int, int] | None = None,
+        may_import_torch: bool = False,
+        may_connect: bool = False,
     ) -> None:
         self.resolved = resolved
         self.may_import_torch = may_import_torch
@@ -65,11 +105,23 @@ class Subject:
             island is not None or not config.islands or resolved.origins["island.id"] == COMMAND_LINE
         )
         self.views = [config] if self.is_one_island else island_configs(config)
+        self.job = Job.of_island(config, site) if site else None
+        self.local_ranks = local_ranks or {}
         self.model = ModelFacts(config)
         self.wrong_names: list[Finding] = []
 
+    def sizes(self) -> list[tuple[RunConfig, int]]:
+        """Return each island's settings and processes. A size that is left open counts as the smallest."""
+        if self.local_ranks:
+            return [(for_island(self.config, i), ranks) for i, ranks in self.local_ranks.items()]
+        if self.job:
+            return [(self.config, self.job.nodes * self.job.ranks)]
+        written = {table.id: table.nodes * (table.ranks or 1) for table in self.config.islands}
+        return [(view, written.get(view.island.id, 1)) for view in self.views]
+
 
 Check = Callable[[Subject], Iterable[str]]
+Probes = Callable[[Subject], Iterable[Probe]]
 
 
 def settings(run: Subject) -> Iterator[str]:
@@ -120,6 +172,43 @@ def sites(run: Subject) -> Iterator[str]:
                 f"there are {', '.join(known)}",
                 key=f"islands[{i}].site",
             )
+
+
+def slurm_job(run: Subject) -> Iterator[str]:
+    """Check that the island's job can be described: its options, its transport at the site, and its size."""
+    if any(view.slurm.time_min and not view.slurm.backfill for view in run.views):
+        message = "slurm.time_min has no effect without slurm.backfill"
+        yield Finding(message, "set that to true, or leave it out", severity="error")
+    if job := run.job:
+        yield from _errors(transport_errors(run.config, job.profile, run.resolved.path))
+        require_ranks(run.config, job.nodes * job.ranks)
+        if problem := min_nodes_problem(run.config, job.nodes, job.ranks):
+            raise UserError(problem)
+
+
+def site_limits(run: Subject) -> Iterator[str]:
+    """Check that the site would start the job, and that the job would find the other islands."""
+    if job := run.job:
+        for why, is_sure in job.refusals():
+            yield why.with_severity("error" if is_sure else "warning")
+        if lacking := missing_rendezvous(config_at(run.config, job.profile)):
+            yield lacking.with_severity("error")
+
+
+def local_islands(run: Subject) -> Iterable[str]:
+    """Check the port, the hub's tokens and the receivers of alerts for islands that start on this machine."""
+    if not run.local_ranks:
+        return ()
+    from torchtitan_diloco.net.alert_receivers import WEBHOOK, receivers_of  # slow: imports an HTTP client
+    from torchtitan_diloco.net.auth_tokens import require_files
+
+    require_free_port(run.config)
+    if needs_hub(run.config):
+        for island in run.local_ranks:
+            require_files(for_island(run.config, island).transport)
+    require_expanded(run.config, [WEBHOOK])
+    receivers_of(run.config.alerts)
+    return ()
 
 
 def placeholders(run: Subject) -> Iterator[str]:
@@ -200,6 +289,26 @@ def corpus_options(run: Subject) -> Iterator[str]:
         yield from _errors(option_problems(view))
 
 
+def corpus_stamps(run: Subject) -> Iterable[str]:
+    """Warn if the island's job would have to verify a corpus while its GPUs wait."""
+    return unverified_corpora(run.config) if run.job else ()
+
+
+def batches(run: Subject) -> Iterable[str]:
+    """Check that the sources fill a batch of each island, if all of them are here."""
+    for view, ranks in run.sizes():
+        sequences = [stored_sequences(path, view.training.seq_len) for path in view.data.paths]
+        if sequences and all(sequences):
+            require_full_batches(view, ranks, sum(sequences))
+    return ()
+
+
+def conversations(run: Subject) -> Iterable[str]:
+    for view, _ in run.sizes():
+        require_conversations(view, is_launch=bool(run.local_ranks))
+    return ()
+
+
 def documents(run: Subject) -> Iterator[str]:
     for view in run.views:
         yield from document_warnings(view)
@@ -237,6 +346,8 @@ def callbacks(run: Subject) -> Iterator[str]:
 
 def milestone_command(run: Subject) -> Iterator[str]:
     """Look for the program on the machine of the island that runs it. The hub looks for its own when it starts."""
+    if run.local_ranks and run.config.milestones.command:
+        require_program(SETTING, run.config.milestones.command)
     for view in filter(runs_at_island, run.views):
         try:
             require_program(SETTING, view.milestones.command)
@@ -257,13 +368,25 @@ def initial_weights(run: Subject) -> Iterator[str]:
 def hf_export(run: Subject) -> Iterator[str]:
     """Try the export for ``transformers``. That stops only a run that has yet to begin, at a site that may begin it."""
     view = run.views[0]
-    if not (run.may_import_torch and view.job.require_hf_export and view.checkpoint.enable):
+    is_wanted = view.job.require_hf_export and view.checkpoint.enable
+    if not (run.may_import_torch and is_wanted):
         return
-    is_joining = run.is_one_island and view.lighthouse.first_island not in (None, view.island.id)
-    is_new = not is_joining and run.resolved.defaults.source is not Source.RUN
-    if run.model.is_built or (is_new and is_worth_importing(view, run.model, any(map(is_queued, run.views)))):
-        for finding in export_findings(view, run.model):
-            yield finding if is_new or finding.severity != "error" else finding.with_severity("warning")
+    may_begin = _may_begin(run)
+    if not run.model.is_built:
+        uses_queue = any(map(is_queued, run.views))
+        if not (may_begin and is_worth_importing(view, run.model, uses_queue)):
+            return
+    for finding in export_findings(view, run.model):
+        if finding.severity == "error" and not may_begin:
+            finding = finding.with_severity("warning")
+        yield finding
+
+
+def _may_begin(run: Subject) -> bool:
+    """Return whether the run has yet to begin, and one of the checked islands may be its first."""
+    if run.resolved.defaults.source is Source.RUN:
+        return False
+    return not run.is_one_island or run.config.lighthouse.first_island in (None, run.config.island.id)
 
 
 def estimates(run: Subject) -> Iterator[str]:
@@ -286,6 +409,9 @@ def _errors(messages: Iterable[str]) -> Iterator[Finding]:
 ALL: tuple[Check, ...] = (
     settings,
     sites,
+    slurm_job,
+    site_limits,
+    local_islands,
     placeholders,
     software,
     tensors,
@@ -295,6 +421,8 @@ ALL: tuple[Check, ...] = (
     corpora,
     corpus_shares,
     corpus_options,
+    corpus_stamps,
+    batches,
     island_files,
     hub_files,
     callbacks,
@@ -304,7 +432,35 @@ ALL: tuple[Check, ...] = (
     branch,
     initial_weights,
     stored_run,
+    conversations,
     hf_export,
     estimates,
 )
 """In the order in which they run. `software` builds the model for the two that follow it."""
+
+
+def places(run: Subject) -> list[Probe]:
+    """Probe the island's inputs and its folder."""
+    return place_probes(run.config)
+
+
+def login_node(run: Subject) -> list[Probe]:
+    """Probe the site's storage, software and Slurm."""
+    from torchtitan_diloco.preflight.site import site_probes  # slow: imports an HTTP client
+
+    assert run.job is not None
+    return site_probes(run.job, run.resolved.path)
+
+
+def compute_node(run: Subject) -> list[Probe]:
+    """Probe this node's accelerators, memory and software."""
+    from torchtitan_diloco.preflight.node import is_first_node, node_probes  # only `preflight` needs these
+
+    return node_probes(run.config, is_first_node())
+
+
+def network(run: Subject) -> list[Probe]:
+    """Probe the connections that this node of the island makes and accepts."""
+    from torchtitan_diloco.preflight.network import node_network_probes  # slow: imports an HTTP client
+
+    return node_network_probes(run.config, run.resolved.config)

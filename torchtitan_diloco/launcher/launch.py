@@ -15,12 +15,11 @@ from rich.console import Console
 from torchtitan_diloco import findings
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.command_progress import failure_in, forget_command
-from torchtitan_diloco.checkpoint.milestone_command import LOG, SETTING, following
+from torchtitan_diloco.checkpoint.milestone_command import LOG, following
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import Resolved, load_again, to_toml
 from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
-from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -30,12 +29,6 @@ from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Finding, UserError
 from torchtitan_diloco.hub.storage.ownership import set_aside
 from torchtitan_diloco.launcher.alerts import LocalAlerts
-from torchtitan_diloco.launcher.checks import (
-    require_chat_files,
-    require_free_port,
-    require_full_batches,
-    require_hub_files,
-)
 from torchtitan_diloco.launcher.command import (
     INCARNATION,
     RUN_ID,
@@ -53,7 +46,6 @@ from torchtitan_diloco.launcher.server import LocalServer, is_loopback
 from torchtitan_diloco.launcher.signals import StopRequests, stop_requests
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
 from torchtitan_diloco.net.account_tokens import fall_back_to
-from torchtitan_diloco.net.alert_receivers import WEBHOOK, receivers_of
 from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.rollback_requests import has_pending_request, requested_rollbacks
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -61,7 +53,6 @@ from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.slots import own_steps
 from torchtitan_diloco.process import adopt_orphans
-from torchtitan_diloco.user_command import require_program
 
 DEVICE_DEFAULTS = ("training.mixed_precision_param", "compile.enable")
 """Settings that the trainer adapts to the device unless the user sets them."""
@@ -95,12 +86,12 @@ class Request:
 
     def check(self, purpose: findings.Purpose) -> list[Finding]:
         """Return the findings about ``config``, which a program may have changed, or built without a file."""
-        if self.resolved is not None:
-            return findings.check(replace(self.resolved, config=self.config), purpose)
-        origins = dict.fromkeys(keys(), DEFAULT)
-        return findings.check(
-            Resolved(self.config, origins, Path(CONFIG), [*notes(self.config, origins)]), purpose
-        )
+        if self.resolved is None:
+            origins = dict.fromkeys(keys(), DEFAULT)
+            resolved = Resolved(self.config, origins, Path(CONFIG), [*notes(self.config, origins)])
+        else:
+            resolved = replace(self.resolved, config=self.config)
+        return findings.check(resolved, purpose, local_ranks=self.ranks)
 
 
 def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
@@ -110,7 +101,7 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
         ranks: Number of processes by island id.
 
     Raises:
-        UserError: A source is invalid, or the corpora do not fill a batch.
+        UserError: A source is invalid.
     """
     from torchtitan_diloco.data.reading.held_out import HeldOutSet
     from torchtitan_diloco.data.reading.run_sources import identities, open_sources
@@ -121,16 +112,12 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
     for number in ranks:
         view = for_island(config, number)
         require_supported(view)
-        require_chat_files(view)
         by_path = open_sources(view)
         samples = [by_path[source.path] for source in view.data.sources]
         manifests |= {source.path: s.digest for source, s in zip(view.data.sources, samples, strict=True)}
         for source, opened in zip(view.data.sources, samples, strict=True):
             # Check only an explicit size: the default would need TorchTitan, which takes seconds to import.
             require_embeddings(opened, source.path, size=view.model.vocab_size, written=True)
-        if samples:
-            paths = ", ".join(view.data.paths)
-            require_full_batches(view, [ranks[number]], sum(map(len, samples)), paths)
         if view.validation.enable and (held_out := HeldOutSet.of(view)):
             held_out.known = identities(by_path)
             held_out.open(view.model.hf_assets_path, view.training.seq_len)
@@ -179,12 +166,6 @@ def launch(request: Request, edges: Dependencies) -> int:
     callers_children = own_children()
     stop.check()
     findings.require_no_errors(request.check(findings.RUN.only_stopping()))
-    require_free_port(config)
-    require_hub_files(config, request.ranks)
-    require_expanded(config, [WEBHOOK])
-    receivers_of(config.alerts)
-    if config.milestones.command:
-        require_program(SETTING, config.milestones.command)
     gpus = divide(visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl")
     meeting = rendezvous_of(config)
     if meeting is not None:
@@ -199,6 +180,7 @@ def launch(request: Request, edges: Dependencies) -> int:
             config = request.config
         with stop.interrupting():
             data = edges.prepare(config, request.ranks)
+            findings.require_no_errors(request.check(findings.PREPARED))
         if decision.plan is Plan.CONTINUE and decision.earlier is not None:
             require_same_data(decision.earlier, data)
     except BaseException:

@@ -1,5 +1,6 @@
 """Select the rendezvous server of a local run (Lighthouse, hub or none) from its method and transport."""
 
+import importlib.util
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,7 +9,6 @@ from urllib.request import getproxies
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher import server
-from torchtitan_diloco.launcher.checks import require_torchft
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,3 +77,12 @@ def join_timeout_s(config: RunConfig) -> float:
         return config.lighthouse.join_timeout_s
     # Such an island is still in its inner step. A shorter timeout would drop it from the quorum.
     return max(config.lighthouse.join_timeout_s, config.transport.exchange_timeout_s)
+
+
+def require_torchft() -> None:
+    """Raise UserError where TorchFT is not installed."""
+    if importlib.util.find_spec("torchft") is None:
+        raise UserError(
+            "lighthouse: torchft is not installed (it has no aarch64 wheel, and none for Python 3.14 or newer); use "
+            'transport.kind = "hub" or Python 3.13 on x86-64, or set lighthouse.address to a Lighthouse elsewhere'
+        )

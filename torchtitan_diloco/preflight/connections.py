@@ -1,9 +1,12 @@
 """Open test connections and explain connection failures."""
 
+import errno
 import socket
 import time
 from pathlib import Path
 
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.listening import bracketed
 
 CONNECT_S = 2.5
@@ -44,3 +47,25 @@ def ephemeral() -> str:
     except (OSError, ValueError):
         return "1024-65535"
     return f"{low}-{high}"
+
+
+def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
+    """Raise UserError if ``island.port`` is unavailable or several local islands would share it."""
+    port, islands = config.island.port, config.semi_sync.num_islands
+    if not port or config.semi_sync.traits.standalone:
+        return
+    if islands > 1:
+        raise UserError(
+            f"island.port: is {port}, but the {islands} islands that `run` starts on this machine cannot share it; "
+            "leave it out and each takes a free one"
+        )
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, port))
+            probe.listen(1)
+        except OSError as error:
+            why = "taken" if error.errno == errno.EADDRINUSE else f"unavailable ({error.strerror})"
+            raise UserError(
+                f"island.port: {port} is {why} on this machine; choose another, or 0 for a free one"
+            ) from None

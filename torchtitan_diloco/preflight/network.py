@@ -7,6 +7,7 @@ from torchtitan_diloco.net.reachability import needs_hub, needs_lighthouse
 from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
 from torchtitan_diloco.preflight.gloo import gloo_probes
 from torchtitan_diloco.preflight.hub import hub_probes
+from torchtitan_diloco.preflight.node import is_first_node
 from torchtitan_diloco.preflight.rows import Probe, Row, look
 from torchtitan_diloco.preflight.spool import spool_probes
 
@@ -17,6 +18,14 @@ LIMIT_S = 8.0
 def network_rows(config: RunConfig, run: RunConfig, wait_s: float = 0.0) -> list[Row]:
     """Check island ``config`` of ``run``, allowing ``wait_s`` extra seconds for the other islands' preflights."""
     return look(network_probes(config, run), time.monotonic() + LIMIT_S + wait_s)
+
+
+def node_network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
+    """Build the probes of this node. The first node makes an island's connections, unless each has a gateway."""
+    if is_first_node():
+        return network_probes(config, run)
+    has_gateway = config.island.gateways != 1 and config.transport.traits.hub_http
+    return hub_probes(config) if has_gateway else []
 
 
 def network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:

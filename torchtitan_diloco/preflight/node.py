@@ -216,3 +216,8 @@ def _local(folder: str) -> Probe:
 
     probe = Probe("node's storage", "here", folder, "set TMPDIR to a node-local folder with free space", look)
     return probe
+
+
+def is_first_node() -> bool:
+    """Return whether this is the job's first node, which communicates with other islands."""
+    return os.environ.get("SLURM_NODEID", "0") == "0"

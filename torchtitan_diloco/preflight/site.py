@@ -1,7 +1,6 @@
 """Checks that run on a login node, without a GPU or network access."""
 
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -12,29 +11,31 @@ from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.preflight.disk_space import disk_space_probe, purge_probe
 from torchtitan_diloco.preflight.fabric import site_fabric_probes
 from torchtitan_diloco.preflight.memory import site_memory_probes
-from torchtitan_diloco.preflight.paths import place_probes
-from torchtitan_diloco.preflight.rows import Probe, Row, look
+from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.software import software_probes
 from torchtitan_diloco.preflight.spool import spool_probes
 from torchtitan_diloco.sites.load import Profile
-from torchtitan_diloco.sites.network import broken_at, broken_transport, kind_at, sites_of
+from torchtitan_diloco.sites.network import (
+    config_at,
+    transport_errors,
+)
 from torchtitan_diloco.slurm.client import Refused, try_out
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import directives
 
 
-def site_rows(config: RunConfig, run: RunConfig, profile: Profile, near: Path, until: float) -> list[Row]:
-    """Check island ``config`` of ``run`` before the monotonic deadline ``until``. ``near`` is the run's file."""
-    probes = [*place_probes(config), purge_probe(config, profile), disk_space_probe(config)]
-    job = Job.of_island(config, profile)
-    probes += [
+def site_probes(job: Job, near: Path) -> list[Probe]:
+    """Build the probes for an island's job at its site. ``near`` is the run's file."""
+    config, profile = job.config, job.profile
+    return [
+        purge_probe(config, profile),
+        disk_space_probe(config),
         *site_memory_probes(job),
         *software_probes(config, profile),
         *site_fabric_probes(job),
         _job(job),
-        *_exchange(config, run, profile, near),
+        *_exchange(config, profile, near),
     ]
-    return look(probes, until)
 
 
 def _job(job: Job) -> Probe:
@@ -54,16 +55,15 @@ def _job(job: Job) -> Probe:
     return slurm
 
 
-def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -> Iterator[Probe]:
+def _exchange(config: RunConfig, profile: Profile, near: Path) -> Iterator[Probe]:
     """Check that the transport can connect the run's sites and that the files it needs are usable."""
-    sites = {**sites_of(run, near), config.island.id: profile}
+    at_site = config_at(config, profile)
+    kind = at_site.transport.kind
 
     def joins(until: float) -> list[Row]:
-        if problems := list(broken_transport(run, sites)):
+        if problems := transport_errors(config, profile, near):
             return [transport.row_of("fail", problem) for problem in problems]
-        if broken := list(broken_at(config, profile)):
-            return [transport.row("fail", why, "correct that setting for this island") for why in broken]
-        if lacks := missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind))):
+        if lacks := missing_rendezvous(at_site):
             return [transport.row_of("fail", lacks)]
         if kind != config.transport.kind:
             seen = (
@@ -79,7 +79,6 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
             return [transport.row("warn", f"jobs on {profile.name} reach nothing beyond its login nodes")]
         return [transport.row("ok", f"compatible with the outbound network access of {profile.name}")]
 
-    kind = kind_at(config, profile)
     forward = "run `torchtitan-diloco forward HUB:PORT` on one of them, and set HTTPS_PROXY as it prints (docs/guides/hub.md)"
     transport = Probe("transport", "out", kind, forward, joins)
     yield transport
@@ -88,11 +87,11 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
             yield _token_probe(config)
         return
     if transport_traits(kind).hub_files:
-        yield from spool_probes(replace(config, transport=replace(config.transport, kind=kind)))
+        yield from spool_probes(at_site)
         return
 
     def secrets(until: float) -> list[Row]:
-        require_files(replace(config.transport, kind=kind))
+        require_files(at_site.transport)
         return [files.row("ok", "token and CA files are readable")]
 
     files = Probe("hub: files", "here", config.transport.token_file or config.transport.ca_file, "", secrets)

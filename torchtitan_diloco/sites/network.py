@@ -76,5 +76,13 @@ def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterato
         )
 
 
+def transport_errors(config: RunConfig, site: Profile, near: Path) -> list[Finding]:
+    """Return the reasons why an island cannot exchange from this site. ``near`` is the run's file."""
+    sites = sites_of(config, near) | {config.island.id: site}
+    if between_sites := list(broken_transport(config, sites)):
+        return between_sites
+    return [Finding(why, "correct that setting for this island") for why in broken_at(config, site)]
+
+
 def _named(islands: Mapping[int, str]) -> str:
     return " and ".join(f"{site} (island {i})" for i, site in islands.items())

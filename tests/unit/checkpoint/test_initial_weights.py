@@ -254,7 +254,7 @@ def test_a_layout_is_refused_by_every_command(model, layout):
     write(model)
     with pytest.raises(UserError, match=f"^--model: .*{says}"):
         starting.require_weights(str(model), str(model))
-    for purpose in (findings.VALIDATE, findings.PREFLIGHT, findings.SUBMIT, findings.RUN):
+    for purpose in (findings.VALIDATE, findings.COMPUTE_NODE, findings.SUBMIT, findings.RUN):
         with pytest.raises(UserError, match=says):
             findings.require_no_errors(check(model, purpose))
 
@@ -411,7 +411,7 @@ from torchtitan_diloco import findings
 from torchtitan_diloco.config.load import load_config
 
 def check():
-    return findings.check(load_config(sys.argv[1]), findings.PREFLIGHT.only_stopping())
+    return findings.check(load_config(sys.argv[1]), findings.COMPUTE_NODE.only_stopping())
 
 check()  # imports what it needs
 before = psutil.Process().io_counters().read_chars

@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,14 +14,16 @@ import pytest
 from tests.helpers import tiny
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import configure, findings, train
-from torchtitan_diloco.cli import dispatch, preflight
+from torchtitan_diloco.cli import dispatch, preflight, slurm
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings import checks
 from torchtitan_diloco.launcher import launch
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.preflight.rows import Probe, look
 
+PROBE = findings.probe
 SOUND = """
 model = { name = "llama3", n_layers = 1, dim = 32, n_heads = 2, ffn_dim = 64 }
 training = { seq_len = 32, local_batch_size = 1, steps = 4 }
@@ -59,7 +62,7 @@ def without_training(tmp_path, monkeypatch):
     """Let each command run until it would train, or probe the site."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(launch, "_supervise", lambda *arguments: 0)
-    monkeypatch.setattr(preflight, "site_rows", lambda *arguments: [])
+    monkeypatch.setattr(findings, "probe", lambda *arguments, **options: [])
     monkeypatch.setattr(preflight, "LEAST_S", HANG_S)
     monkeypatch.setattr(train, "train", lambda *arguments: None)
     monkeypatch.setattr(train, "die_with_parent", lambda: None)
@@ -234,3 +237,115 @@ def test_a_broken_callback_does_not_cancel_a_job_that_has_queued(monkeypatch, ca
     with tiny.single_rank(), pytest.raises(SystemExit, match=r"^0$"):
         train.main(["--job.config_file", "run.toml"])
     assert '"absent:hook" has crashed' in caplog.text
+
+
+def prepared(seq_len=32):
+    prepare(["text.txt"], "bundled:bpe2048", seq_len, "corpus")
+
+
+def with_other_length():
+    prepared(seq_len=16)
+    written((', prepare_from = "text.txt"', ""))
+
+
+def with_damaged_manifest():
+    prepared()
+    Path("corpus/manifest.json").write_text("{")
+    written((', prepare_from = "text.txt"', ""))
+
+
+def with_too_little_text():
+    prepared()
+    written(("local_batch_size = 1", "local_batch_size = 4096"), more="slurm.ranks = 1")
+
+
+def with_a_broken_conversation():
+    Path("chat.jsonl").write_text('{"messages": 3}\n')
+    chat = 'steps = 4, dataset = "chat", dataset_path = "chat.jsonl" }'
+    written(("steps = 4 }", chat), ('data.sources = [{ path = "corpus", prepare_from = "text.txt" }]', ""))
+
+
+def with_raw_text():
+    written(FATAL["data.sources[0].path"])
+
+
+@pytest.fixture
+def verdicts(monkeypatch, capsys):
+    """Return a function that gives the exit code and the output of each command that leads to training."""
+    monkeypatch.setattr(findings, "probe", PROBE)
+    monkeypatch.setattr(findings, "LOGIN_NODE", replace(findings.LOGIN_NODE, probes=(checks.places,)))
+    monkeypatch.setattr(preflight, "show", preflight.tell)  # the table would fold the messages
+    monkeypatch.setattr(slurm, "start", lambda *arguments: None)
+    monkeypatch.setattr(findings, "SUBMIT", replace(findings.SUBMIT, may_import_torch=False))
+    commands = {name: COMMANDS[name] for name in ("validate", "preflight", "run")}
+    commands["slurm submit"] = COMMANDS["slurm submit"].removesuffix(" --dry-run")
+
+    def of(*names):
+        return {
+            name: (dispatch(commands[name].split()), "".join(capsys.readouterr()))
+            for name in names or commands
+        }
+
+    return of
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "write",
+    [
+        with_other_length,
+        with_damaged_manifest,
+        with_too_little_text,
+        with_a_broken_conversation,
+        with_raw_text,
+    ],
+)
+def test_the_commands_that_lead_to_training_refuse_a_faulty_file_with_one_and_the_same_error(write, verdicts):
+    write()
+    (error,) = findings.errors_in(findings.check(load_config("run.toml")))
+    for name, (code, output) in verdicts().items():
+        assert (code, output.count(error.message)) == (2, 1), f"{name}: {output}"
+    assert not Path("outputs/run").exists()
+
+
+@pytest.mark.ci
+def test_the_commands_that_lead_to_training_accept_a_sound_file(verdicts):
+    prepared()
+    written()
+    assert [code for code, _ in verdicts().values()] == [0, 0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    "setting, key",
+    [
+        ("slurm.min_nodes = 2", "slurm.min_nodes"),
+        ('slurm.time_min = "00:10:00"', "slurm.time_min"),
+        ("parallelism.data_parallel_shard_degree = 3", "parallelism.data_parallel_shard_degree"),
+    ],
+)
+def test_preflight_refuses_the_jobs_that_submit_refuses(setting, key, verdicts):
+    written(more=setting)
+    for name, (code, output) in verdicts("preflight", "slurm submit").items():
+        assert code == 2 and key in output, f"{name}: {output}"
+
+
+@pytest.mark.ci
+def test_a_truncated_corpus_is_a_warning_while_a_copy_may_finish_it(verdicts):
+    prepared()
+    (file,) = Path("corpus").glob("*.arrow")
+    file.write_bytes(b"cut")
+    written((', prepare_from = "text.txt"', ""))
+    found = verdicts()
+    assert all("has 3 bytes instead of" in output for _, output in found.values())
+    codes = {name: code for name, (code, _) in found.items()}
+    assert codes == {"validate": 0, "slurm submit": 0, "preflight": 2, "run": 2}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("write", [with_other_length, with_damaged_manifest, with_a_broken_conversation])
+def test_a_program_that_builds_its_own_trainer_is_refused_a_wrong_corpus(write):
+    write()
+    resolved = load_config("run.toml")
+    (error,) = findings.errors_in(findings.check(resolved))
+    with tiny.single_rank(), pytest.raises(UserError, match=f"^{re.escape(error.key.partition('[')[0])}"):
+        configure.trainer_config(resolved)

@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from torchtitan_diloco import findings
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher import checks
+from torchtitan_diloco.findings.inputs import require_full_batches
+from torchtitan_diloco.preflight.connections import require_free_port
 
 
 @pytest.fixture
@@ -26,17 +28,17 @@ def taken_port() -> Iterator[int]:
 def test_a_taken_port_is_refused_and_a_free_one_is_not_held(config: RunConfig, taken_port: int) -> None:
     config.island.port = taken_port
     with pytest.raises(UserError, match=rf"island.port: {taken_port} is taken"):
-        checks.require_free_port(config)
+        require_free_port(config)
     with socket.create_server(("127.0.0.1", 0)) as other:
         config.island.port = other.getsockname()[1]
-    checks.require_free_port(config)
-    checks.require_free_port(config)
+    require_free_port(config)
+    require_free_port(config)
 
 
 def test_islands_of_one_machine_cannot_share_a_port(config: RunConfig) -> None:
     config.island.port, config.semi_sync.num_islands = 23456, 2
     with pytest.raises(UserError, match=r"island.port: is 23456, but the 2 islands"):
-        checks.require_free_port(config)
+        require_free_port(config)
 
 
 def test_what_islands_need_at_a_hub_is_read_before_any_is_started(tmp_path: Path) -> None:
@@ -57,20 +59,27 @@ id = 1
 transport.token_file = "{tmp_path}/island-1.token"
 """
     )
-    config = load_config(file, []).config
-    checks.require_hub_files(config, [0])
+    resolved = load_config(file, [])
+
+    def require_hub_files(islands: list[int]) -> None:
+        findings.require_no_errors(
+            findings.check(resolved, findings.RUN, local_ranks=dict.fromkeys(islands, 1))
+        )
+
+    require_hub_files([0])
     with pytest.raises(UserError, match=r"transport.token_file: .*island-1.token"):
-        checks.require_hub_files(config, [0, 1])
-    config.transport.kind = "gloo"  # which needs none
-    checks.require_hub_files(config, [0, 1])
+        require_hub_files([0, 1])
+    resolved.config.transport.kind = "gloo"  # which needs none
+    require_hub_files([0, 1])
 
 
-def test_the_largest_island_must_get_a_batch_out_of_its_share_of_the_corpus(config: RunConfig) -> None:
+def test_an_island_must_get_a_batch_out_of_its_share_of_the_corpus(config: RunConfig) -> None:
     config.training.local_batch_size, config.semi_sync.num_islands = 4, 2
-    checks.require_full_batches(config, [2, 1], 16, "corpus")
+    config.data.sources = [DataSource(path="corpus")]
+    require_full_batches(config, 2, 16)
     with pytest.raises(
         UserError, match=r"data.sources.path: corpus has 15 sequences .* fewer than one batch of 8"
     ):
-        checks.require_full_batches(config, [2, 1], 15, "corpus")
+        require_full_batches(config, 2, 15)
     config.parallelism.tensor_parallel_degree = 2
-    checks.require_full_batches(config, [2, 1], 8, "corpus")
+    require_full_batches(config, 2, 8)

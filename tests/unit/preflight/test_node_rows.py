@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco import findings
 from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.island.lifecycle.lease import OVER, Lease
 from torchtitan_diloco.planning.resources import node_memory
 from torchtitan_diloco.preflight import node
-from torchtitan_diloco.preflight.job import job_rows
 from torchtitan_diloco.preflight.rows import Probe, Row, look
 from torchtitan_diloco.units import size
 
@@ -33,12 +34,19 @@ def gpu(used: int = 4, pending: str = "No", action: str = "None") -> str:
     return GPU.format(used=used, pending=pending, action=action)
 
 
+def job_rows(config: RunConfig) -> list[Row]:
+    resolved = Resolved(config, {}, Path("run.toml"), [])
+    return findings.probe(
+        resolved, findings.COMPUTE_NODE, island=0, site=None, until=time.monotonic() + HANG_S
+    )
+
+
 def rows_of(config: RunConfig | None = None) -> dict[str, Row]:
     config = config or RunConfig()
     config.semi_sync.method, config.semi_sync.num_islands = "none", 1
     config.model.hf_assets_path = "bundled:bpe2048"
     config.training.dataset_path = config.training.dataset_path or "."
-    return {row.name: row for row in job_rows(config, config, time.monotonic() + HANG_S)}
+    return {row.name: row for row in job_rows(config)}
 
 
 @pytest.fixture(autouse=True)
@@ -205,13 +213,13 @@ def test_other_nodes_check_the_hub_if_they_have_gateways(gateways, monkeypatch: 
     monkeypatch.setenv("SLURM_NODEID", "1")
     config = RunConfig()
     config.island.gateways, config.transport.kind = gateways, "hub"
-    rows = job_rows(config, config, time.monotonic() + HANG_S)
+    rows = job_rows(config)
     assert any("transport.urls" in row.seen for row in rows) == (gateways != 1)
 
 
 def test_a_file_without_corpora_gets_torchtitans_test_set_which_is_seldom_there(tmp_path: Path) -> None:
     config = RunConfig()
-    look = lambda: {row.name: row for row in job_rows(config, config, time.monotonic() + HANG_S)}["dataset"]
+    look = lambda: {row.name: row for row in job_rows(config)}["dataset"]
     row = look()
     assert row.outcome == "fail" and "[[data.sources]]" in row.remedy
     (tmp_path / "tests/assets/c4_test").mkdir(parents=True)

@@ -11,14 +11,12 @@ import psutil
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco import assets
-from torchtitan_diloco.cli import preflight
+from torchtitan_diloco import assets, findings
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.manifest import FORMAT_VERSION, Counts, FileRecord, Manifest, TokenizerRecord
 from torchtitan_diloco.preflight import disk_space
 from torchtitan_diloco.preflight.rows import Row
-from torchtitan_diloco.preflight.site import site_rows
 from torchtitan_diloco.sites.load import load_site
 
 SITE = """
@@ -99,9 +97,12 @@ def rows(
         )
         file = tmp_path / "run.toml"
         file.write_text(RUN.format(folder=tmp_path))
-        run = load_config(file, overrides).config
-        found = site_rows(
-            preflight.island_of(run, 0), run, load_site("here", file), file, time.monotonic() + HANG_S
+        found = findings.probe(
+            load_config(file, overrides),
+            findings.LOGIN_NODE,
+            island=0,
+            site=load_site("here", file),
+            until=time.monotonic() + HANG_S,
         )
         assert all(row.remedy for row in found if row.outcome == "fail"), found
         return {row.name: row for row in found}

@@ -158,7 +158,13 @@ def test_what_the_profile_does_not_know_or_is_not_sure_of_is_a_warning(slurm: Ca
         (("run.toml", "--site", "lumi", "--slurm.qoss", "x"), "did you mean slurm.qos?"),
         (("run.toml", "--site", "lumi", "--slurm.time", "soon"), "slurm.time: must be a walltime"),
         (
-            ("run.toml", "--site", "lumi", "--parallelism.data_parallel_shard_degree", "3"),
+            (
+                "run.toml",
+                "--site",
+                "lumi",
+                "--slurm.account=ours",
+                "--parallelism.data_parallel_shard_degree=3",
+            ),
             "is not the island's 8 ranks",
         ),
         (

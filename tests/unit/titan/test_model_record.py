@@ -255,7 +255,7 @@ def test_a_branch_with_another_model_is_refused_before_the_queue(
     command, trunk, tmp_path, capsys, monkeypatch
 ):
     monkeypatch.setattr("torchtitan_diloco.cli.preflight.SETTINGS_S", HANG_S)
-    monkeypatch.setattr("torchtitan_diloco.cli.preflight.job_rows", lambda *arguments: [])
+    monkeypatch.setattr("torchtitan_diloco.findings.probe", lambda *arguments, **options: [])
     origin = trunk / CHECKPOINT
     flags = (
         *SHAPE[:2],

@@ -20,6 +20,7 @@ from torchtitan_diloco.config.validation.merging import broken_merging
 from torchtitan_diloco.config.validation.model import broken_muon
 from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.table_rules import broken_tables
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 
 MESSAGE_MBIT = 8 * 1.048576
@@ -499,3 +500,10 @@ def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[tu
     ):
         if not outside.intersection(involved):
             yield involved, message
+
+
+def require_ranks(config: RunConfig, ranks: int) -> None:
+    """Raise UserError if the settings of an island do not fit its number of processes."""
+    broken = [f"{keys[0]}: {message}" for keys, message in broken_relations(config, ranks) if WORLD in keys]
+    if broken:
+        raise UserError("\n".join(f"island {config.island.id}: {line}" for line in broken))

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.helpers.config_errors import problems
 from tests.helpers.config_values import changed, toml_values
-from torchtitan_diloco.cli.run import island_ranks, require_ranks
+from torchtitan_diloco.cli.run import island_ranks
 from torchtitan_diloco.cli.validate import main as validate
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config, to_toml
 from torchtitan_diloco.config.parsing.islands import for_island
@@ -19,6 +19,7 @@ from torchtitan_diloco.config.schema.fields import get, keys, put
 from torchtitan_diloco.config.schema.legacy import MOVED
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, why_shared
+from torchtitan_diloco.config.validation.rules import require_ranks
 from torchtitan_diloco.errors import UserError
 
 TWO = """\
