@@ -4,7 +4,6 @@ import json
 import shutil
 from contextlib import suppress
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from torchtitan_diloco.config import hf_config
@@ -56,8 +55,8 @@ def write_assets(
     Raises:
         NotForTransformers: ``transformers`` would load another model or tokenizer from these files.
     """
-    check = _checker()
-    notes = [] if check else ["the export was not checked with transformers, which is not installed"]
+    can_check = _has_transformers()
+    notes = [] if can_check else ["the export was not checked with transformers, which is not installed"]
     fields = own_fields or _native_fields(source, shape, notes)
     _copy_tokenizer(source, folder)
     trained = _trained_tokenizer(source, notes)
@@ -69,7 +68,7 @@ def write_assets(
         precisions = [name for name in ("dtype", "torch_dtype") if name in fields] or ["torch_dtype"]
         fields = fields | ids | dict.fromkeys(precisions, dtype)
         if own_fields or not shape.name:
-            fields = _as_trained(fields, shape.max_seq_len, from_scratch, check)
+            fields = _as_trained(fields, shape.max_seq_len, from_scratch, can_check)
         _write(folder / hf_config.FILE, fields)
     length = fields.get(_LENGTH, 0)
     if trained:
@@ -77,22 +76,20 @@ def write_assets(
         if length and "max_length" in generation:
             generation["max_length"] = length
         _write(folder / _GENERATION, generation | ids)
-    if check and fields and not check.causal_class(fields):
-        notes.append(f"{hf_config.FILE} was not checked, because {check.VERSION} does not have its model")
-    elif check and fields and (reason := check.config_difference(folder, length, ids)):
-        raise NotForTransformers(reason, "model", f"correct [model], or that file in {source}")
-    if check and trained:
-        notes += _require_same_tokenizer(check, folder, trained, add_bos)
+    if can_check and fields:
+        notes += _require_same_config(folder, source, fields, ids)
+    if can_check and trained:
+        notes += _require_same_tokenizer(folder, trained, add_bos)
     return notes
 
 
-def _checker() -> ModuleType | None:
-    """Return the module ``hf_check``, or None if this machine has no usable ``transformers``."""
+def _has_transformers() -> bool:
+    """Return whether this machine has a usable ``transformers``, without which ``hf_check`` cannot be imported."""
     try:
-        from torchtitan_diloco.export import hf_check
+        from torchtitan_diloco.export import hf_check  # noqa: F401
     except ImportError:
-        return None
-    return hf_check
+        return False
+    return True
 
 
 def _native_fields(source: Path, shape: Shape, notes: list[str]) -> dict[str, Any]:
@@ -112,19 +109,21 @@ def _native_fields(source: Path, shape: Shape, notes: list[str]) -> dict[str, An
     return read_config(file, SETTING)
 
 
-def _as_trained(
-    fields: dict[str, Any], length: int, from_scratch: bool, check: ModuleType | None
-) -> dict[str, Any]:
+def _as_trained(fields: dict[str, Any], length: int, from_scratch: bool, can_check: bool) -> dict[str, Any]:
     """Correct what a config.json says of its original weights: their class, quantization and context length."""
     fields = {name: value for name, value in fields.items() if name != "quantization_config"}
-    named = check.causal_class(fields) if check else {}
+    named = {}
+    if can_check:
+        from torchtitan_diloco.export import hf_check
+
+        named = hf_check.causal_class(fields)
     fields |= named
     declared = fields.get(_LENGTH)
     if not (declared and length) or length == declared or (length < declared and not from_scratch):
         return fields
     changed = fields | {_LENGTH: length}
-    if check and named:
-        return changed if check.encodes_positions_alike(fields, changed) else fields
+    if named:
+        return changed if hf_check.encodes_positions_alike(fields, changed) else fields
     return fields if fields.get("rope_scaling") or fields.get("rope_parameters") else changed
 
 
@@ -157,15 +156,28 @@ def _generation_settings(source: Path) -> dict[str, Any]:
         raise NotForTransformers(reason, SETTING, "correct or remove that file") from error
 
 
-def _require_same_tokenizer(
-    check: ModuleType, folder: Path, trained: CorpusTokenizer, add_bos: bool | None
+def _require_same_config(
+    folder: Path, source: Path, fields: dict[str, Any], ids: dict[str, Any]
 ) -> list[str]:
+    """Raise NotForTransformers if ``transformers`` reads the written config.json otherwise. Return notes."""
+    from torchtitan_diloco.export import hf_check
+
+    if not hf_check.causal_class(fields):
+        return [f"{hf_config.FILE} was not checked, because {hf_check.VERSION} does not have its model"]
+    if reason := hf_check.config_difference(folder, fields.get(_LENGTH, 0), ids):
+        raise NotForTransformers(reason, "model", f"correct [model], or that file in {source}")
+    return []
+
+
+def _require_same_tokenizer(folder: Path, trained: CorpusTokenizer, add_bos: bool | None) -> list[str]:
     """Pin the tokenizer's class if ``AutoTokenizer`` gives other ids without that. Return notes."""
+    from torchtitan_diloco.export import hf_check
+
     prefix = prompt_prefix(trained, add_bos)
-    if not (unpinned := check.tokenizer_difference(folder, trained, prefix)):
+    if not (unpinned := hf_check.tokenizer_difference(folder, trained, prefix)):
         return []
     file = pin_tokenizer_class(folder)
-    if reason := check.tokenizer_difference(folder, trained, prefix):
+    if reason := hf_check.tokenizer_difference(folder, trained, prefix):
         raise NotForTransformers(reason, SETTING, "correct the tokenizer's files, or choose another")
     return [f"keep {file.name} and the auto_map in tokenizer_config.json. Without them, {unpinned}"]
 
