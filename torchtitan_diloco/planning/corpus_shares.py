@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.data.divided.index import Division, is_divided, load_division
-from torchtitan_diloco.data.reading.source_weights import estimated_weights
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, stored_sequences
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.data_assignment import compact
 from torchtitan_diloco.planning.epochs import training_tokens
@@ -96,7 +96,10 @@ def propose(scenario: Scenario, plan: Estimate, queued: Sequence[float] = ()) ->
         reads = [count * weight[number] for count, weight in zip(tokens, weights, strict=True)]
         if not any(reads):
             continue
-        known = {path: training_tokens(path, config) for path in {table.path for table in tables}}
+        known = {
+            path: training_tokens(stored_sequences(path, config.training.seq_len), config)
+            for path in {table.path for table in tables}
+        }
         path = max(sorted(known), key=lambda path: known[path] or 0)
         division = load_division(path) if is_divided(path) else None
         shares = side_by_side(reads, known[path] or sum(reads), division)

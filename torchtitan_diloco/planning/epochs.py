@@ -9,7 +9,11 @@ from pathlib import Path
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.data.reading.source_weights import estimated_weights, known_weights, stored_sequences
+from torchtitan_diloco.data.reading.source_weights import (
+    stored_sequences,
+    weights_if_known,
+    weights_of,
+)
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.data_assignment import expand
 from torchtitan_diloco.planning.batches import estimated_shares
@@ -61,7 +65,9 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
     from torchtitan_diloco.data.reading.held_out import source_names  # slow: imports Arrow
     from torchtitan_diloco.data.reading.mixture import shares_of
 
-    sizes: dict[str, int | None] = {}
+    paths = {path for view, _ in views for path in view.data.paths}
+    sequences = {path: stored_sequences(path, config.training.seq_len) for path in paths}
+    are_weights_known = True
     corpora: dict[str, list[_Corpus]] = defaultdict(list)
     first = source_names(views[0][0].data.paths)
     for view, tokens in views:
@@ -69,14 +75,14 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
         names = source_names(view.data.paths)
         if config.data.shared and len(names) == len(first) and set(names) != set(first):
             names = first  # the same corpora under other names
-        shares = shares_of(dict(enumerate(estimated_weights(view))))
+        weights = weights_if_known(sources, [sequences[source.path] for source in sources])
+        are_weights_known &= weights is not None
+        shares = shares_of(dict(enumerate(weights or weights_of(sources, [1] * len(sources)))))
         for number, source in enumerate(sources):
-            if source.path not in sizes:
-                sizes[source.path] = training_tokens(source.path, view)
-            corpus = _find(corpora[names[number]], source.path, sizes[source.path])
+            corpus = _find(corpora[names[number]], source.path, training_tokens(sequences[source.path], view))
             corpus.reads.append((shares[number] * tokens, _shards(source, view.data.shards)))
     found = [each for namesakes in corpora.values() for each in namesakes]
-    if any(known_weights(view) is None for view, _ in views):
+    if not are_weights_known:
         return [SourceUse(each.path, None, each.tokens, None) for each in found]
     total = sum(tokens for _, tokens in views) or 1
     return [
@@ -124,12 +130,11 @@ def _has_permanent_shards(config: RunConfig) -> bool:
     return fragment_count(sync) > 1 or sync.overlap > 0 or sync.traits.hub_clock or sync.traits.gossip
 
 
-def training_tokens(path: str, config: RunConfig) -> int | None:
-    """Return the tokens of a corpus that are not held out; None if it is not on this machine."""
+def training_tokens(sequences: int, config: RunConfig) -> int | None:
+    """Return the tokens that are not held out of a corpus with these `stored_sequences`; None if it has none."""
     from torchtitan_diloco.data.reading.held_out import held_out_count
 
     seq_len = config.training.seq_len
-    sequences = stored_sequences(path, seq_len)
     return max(0, sequences - held_out_count(sequences, config.data.held_out)) * seq_len or None
 
 

@@ -42,7 +42,7 @@ def load(tmp_path, monkeypatch):
 @pytest.mark.parametrize("name", FILES)
 def test_validate_has_no_warning_or_note(name, load, monkeypatch):
     if "bundled:kjv" in FILES[name]:
-        monkeypatch.setattr(epochs, "training_tokens", lambda path, config: BUNDLED_TOKENS)
+        monkeypatch.setattr(epochs, "training_tokens", lambda sequences, config: BUNDLED_TOKENS)
     lines = [str(line) for line in validate.remarks(load(name))]
     remarks = [line for line in lines if line.startswith(("warning:", "note:"))]
     keys = [line.split()[1] for line in remarks if not USER_SUPPLIED.search(line)]

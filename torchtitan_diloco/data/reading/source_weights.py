@@ -30,7 +30,14 @@ def known_weights(config: RunConfig) -> list[float] | None:
         stored_sequences(source.path, config.training.seq_len) if source.weight == BY_TOKENS else 1
         for source in sources
     ]
-    return weights_of(sources, sizes) if all(sizes) else None
+    return weights_if_known(sources, sizes)
+
+
+def weights_if_known(sources: Sequence[DataSource], sequences: Sequence[int]) -> list[float] | None:
+    """Like `weights_of`, but None if a weight follows a size that is given as 0."""
+    pairs = zip(sources, sequences, strict=True)
+    is_known = all(size for source, size in pairs if source.weight == BY_TOKENS)
+    return weights_of(sources, sequences) if is_known else None
 
 
 def estimated_weights(config: RunConfig) -> list[float]:
