@@ -9,8 +9,10 @@ from typing import Annotated
 
 import tyro
 
-from torchtitan_diloco import assets
+from torchtitan_diloco import assets, findings
 from torchtitan_diloco.cli.arguments import Parser, shown, shown_as_output
+from torchtitan_diloco.cli.stdio import print_findings
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.starting import CLUSTER_RECIPE, build
@@ -122,6 +124,8 @@ def main(argv: list[str]) -> int:
     inputs = Inputs(**{field.name: getattr(options, field.name) for field in fields(Inputs)})
     draft = draft_of(name, output, inputs)
     draft.write()
+    if inputs != Inputs():  # the recipes themselves have been checked
+        print_findings(findings.check(load_config(output), findings.PLAN))
     commands = textwrap.indent(draft.command, "  ")
     print(*draft.remarks, f"Wrote {output}. Review its settings, then run:\n\n{commands}", sep="\n")
     return 0
