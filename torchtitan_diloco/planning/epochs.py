@@ -9,11 +9,7 @@ from pathlib import Path
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.data.reading.source_weights import (
-    stored_sequences,
-    weights_if_known,
-    weights_of,
-)
+from torchtitan_diloco.data.reading.source_weights import stored_sequences, weights_if_known, weights_of
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.data_assignment import expand
 from torchtitan_diloco.planning.batches import estimated_shares

@@ -15,10 +15,7 @@ from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.software import software_probes
 from torchtitan_diloco.preflight.spool import spool_probes
 from torchtitan_diloco.sites.load import Profile
-from torchtitan_diloco.sites.network import (
-    config_at,
-    transport_errors,
-)
+from torchtitan_diloco.sites.network import config_at, transport_errors
 from torchtitan_diloco.slurm.client import Refused, try_out
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import directives
