@@ -5,7 +5,6 @@ exit, so ``build`` hands the process to the `IslandProcess` that also runs ``tor
 """
 
 import os
-import re
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
@@ -31,6 +30,7 @@ from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.island.lifecycle.drain import listen
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.store.folder import island_name, island_of
 from torchtitan_diloco.titan.api import config_of_command_line, derive
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.generate_catalog import base_config
@@ -88,8 +88,8 @@ class FlaggedConfig(DiLoCoTrainer.Config):
             self.dataloader.num_islands = self.semi_sync.num_islands
         # The type checker does not follow TorchTitan imports and would treat inherited fields as new.
         folder = Path(getattr(self, "dump_folder"))  # noqa: B009
-        if re.fullmatch(r"island-\d+", folder.name):
-            setattr(self, "dump_folder", str(folder.parent / f"island-{self.island.id}"))  # noqa: B010
+        if island_of(folder) is not None:
+            setattr(self, "dump_folder", str(folder.parent / island_name(self.island.id)))  # noqa: B010
         changed = {
             key: value for key, value in self._changes().items() if key in self.agreement or must_agree(key)
         }

@@ -25,7 +25,6 @@ from typing import Any, NoReturn, Self
 
 from torchtitan_diloco import findings
 from torchtitan_diloco.address import interface_between_nodes
-from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.command_progress import forget_command
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.checkpoint.milestone_command import following
@@ -52,7 +51,7 @@ from torchtitan_diloco.island.lifecycle.failures import classify_failure
 from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
 from torchtitan_diloco.island.lifecycle.thread_watch import threads_watched
 from torchtitan_diloco.island.lifecycle.watchdog import watched
-from torchtitan_diloco.net.reachability import ADDRESS_FILE, await_lighthouse, moved_address
+from torchtitan_diloco.net.reachability import await_lighthouse, moved_address
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
 from torchtitan_diloco.observe.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.observe.logs import hush_clients
@@ -62,6 +61,7 @@ from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.preflight.toolchain import explain_failure
 from torchtitan_diloco.process import LAUNCHER_PID, die_with_parent, quick_imports
 from torchtitan_diloco.runtime import describe_failure
+from torchtitan_diloco.store.folder import MILESTONES, RunPaths
 
 logger = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ def find_lighthouse(resolved: Resolved, folder: Path | None = None) -> None:
         return  # if this rank exited first, torchrun could end rank 0 before it has recorded the reason
     config.lighthouse.address = moved or config.lighthouse.address
     if is_first and moved:
-        say(f"using the Lighthouse at {moved}, which {run_folder(config) / ADDRESS_FILE} names")
+        say(f"using the Lighthouse at {moved}, which {RunPaths(run_folder(config)).lighthouse_address} names")
     state = read_state(folder or island_folder(config))
     if is_first and (state is None or state.state != "done"):
         await_lighthouse(config, say)
@@ -374,7 +374,7 @@ class IslandProcess:
         """Run ``milestones.command`` beside the trainer. At the run's end, wait for it where that costs little."""
         if self._lease is None or not runs_at_island(config):
             if self._lease is not None:
-                forget_command(folder / config.checkpoint.folder / milestones.FOLDER)
+                forget_command(folder / config.checkpoint.folder / MILESTONES)
             yield
             return
         waits = _waits_for_commands()

@@ -11,10 +11,11 @@ from tests.helpers.jobs import one_world
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.auditing.leased import committed_positions
-from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
+from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.store.folder import IslandPaths
 
 FLAGS = (
     "--model.n_layers=1 --model.dim=32 --model.n_heads=2 --model.n_kv_heads=2 --model.ffn_dim=64 --training.steps=40 "
@@ -70,7 +71,7 @@ def test_a_share_survives_a_resume_a_larger_share_and_a_branch(tmp_path, corpus,
         return train(tmp_path, corpus, name, f"{sources} --data.held_out=0.01 {more}")
 
     def positions(name):
-        return committed_positions(read_ledger(tmp_path / name / "island-0" / LEDGER)[0])
+        return committed_positions(read_ledger(tmp_path / name / "island-0" / IslandPaths.ledger)[0])
 
     whole = on("0-49", "whole")
     checkpoint = "island-0/checkpoint/step-13"

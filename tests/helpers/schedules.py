@@ -19,7 +19,7 @@ import torch
 
 from torchtitan_diloco.config.schema.diloco import MergeConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.audit import Account, Report, audit
-from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
+from torchtitan_diloco.data.auditing.ledger import Ledger, read_ledger, read_reading
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.streams import Picks, Source, ids_of
 from torchtitan_diloco.data.reading.walk import Walk
@@ -35,6 +35,7 @@ from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
 from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
 from torchtitan_diloco.semi_sync import Setup
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.store.folder import IslandPaths
 
 SERIAL_BITS = 24
 WINDOW_S = 1.0
@@ -447,9 +448,9 @@ class Schedule:
     def accounts(self) -> list[Account]:
         found = []
         for folder in sorted(self.folder.glob("island-*")):
-            entries, broken = read_ledger(folder / LEDGER)
+            entries, broken = read_ledger(folder / IslandPaths.ledger)
             assert broken == 0
-            found.append(Account(int(folder.name[7:]), entries, read_reading(folder / READING)))
+            found.append(Account(int(folder.name[7:]), entries, read_reading(folder / IslandPaths.reading)))
         return found
 
     def check(self) -> Report:

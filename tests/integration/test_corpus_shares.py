@@ -14,9 +14,10 @@ from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data.auditing.leased import source_of
-from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
+from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.data.divided.index import INDEX
+from torchtitan_diloco.store.folder import IslandPaths
 
 SEQ_LEN, BATCH, SAMPLES = 16, 16, 8000
 SETTINGS = f"""
@@ -105,7 +106,7 @@ class Sites:
         losses = []
         for island, job in self.jobs.items():
             counts = Counter()
-            for entry in read_ledger(job.island(island) / LEDGER)[0]:
+            for entry in read_ledger(job.island(island) / IslandPaths.ledger)[0]:
                 for lease, (begin, end) in entry.get("consumed", {}).get(str(island), {}).items():
                     counts[source_of(lease)] += end - begin
             assert counts[web] / counts.total() == pytest.approx(0.75, rel=0.02)

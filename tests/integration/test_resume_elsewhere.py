@@ -16,11 +16,12 @@ from harness.events import events
 from harness.ports import free_port
 from tests.helpers.checkpointed_island import EVERY, SAVE_EVERY, steps_trained
 from tests.helpers.forked_ranks import facts, run_cases
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import checkpoints
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.checkpoint.selection import choose
 from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.store.folder import StepPaths
 
 SAVED_AT, STEPS, BUSY = 8, 16, 60
 SAVED = [2, 2]
@@ -119,7 +120,7 @@ def test_the_commit_marker_lists_the_files_of_both_ranks(folder: Path) -> None:
         one for one in checkpoints(folder / "straight" / "checkpoint") if one.path.name == "step-8"
     )
     assert checkpoint.seal is not None
-    there = {path.name for path in checkpoint.path.iterdir()} - {SEAL}
+    there = {path.name for path in checkpoint.path.iterdir()} - {StepPaths.commit_marker}
     assert {"__0_0.distcp", "__1_0.distcp"} <= there == checkpoint.seal.files.keys()
 
 

@@ -9,10 +9,11 @@ from harness.real_run import HandStarted, write_config
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
+from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.store.folder import IslandPaths
 
 COMMON = (
     "--model.n_layers=1 --model.dim=32 --model.n_heads=2 --model.n_kv_heads=2 --model.ffn_dim=64 "
@@ -87,5 +88,7 @@ def test_a_run_gains_an_island_loses_the_first_and_ends_at_its_budget(kind, tmp_
     report = audit_run([run.path])
     assert report.problems == [] and sum(row.consumed for row in report.epochs) * SEQ_LEN >= budget
     # The first island's unread samples have gone to the others.
-    commits = [entry for entry in read_ledger(run.island(1) / LEDGER)[0] if entry["kind"] == "commit"]
+    commits = [
+        entry for entry in read_ledger(run.island(1) / IslandPaths.ledger)[0] if entry["kind"] == "commit"
+    ]
     assert set(commits[-1]["members"]) <= {"1", str(NEW)} and report.epochs[0].lost == 0

@@ -7,6 +7,7 @@ from itertools import chain
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 
 class Location:
@@ -18,7 +19,8 @@ class Location:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        files = [folder / "run.json", *sorted(folder.glob("island-*/events.jsonl"))]
+        run = RunPaths(folder)
+        files = [run.launch_record, *run.island_files(IslandPaths.events).values()]
         self._file = next(filter(_identity, files), files[0]).relative_to(folder)
         self._identity = _identity(folder / self._file)
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import AVERAGED, EXPORTED_BY, RECORD_FILE
+from torchtitan_diloco.checkpoint.model_record import AVERAGED, EXPORTED_BY
 from torchtitan_diloco.config.defaults import KEPT_KEYS, KEYS
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import as_written
@@ -19,7 +19,9 @@ from torchtitan_diloco.config.parsing.toml_changes import changed_keys, written_
 from torchtitan_diloco.config.schema.fields import items
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.paths import files_below
+from torchtitan_diloco.store.folder import RunPaths, StepPaths
 from torchtitan_diloco.store.migrations.starting_file import text_of_0_6
 
 _TRAINED_TOKENIZER = re.compile(r"(?<=-tokenizer-)[0-9a-f]{8}$")
@@ -62,9 +64,7 @@ def _arguments(settings: Mapping[str, Any]) -> list[Any]:
 def is_trained(folder: Path, argv: list[str]) -> bool:
     """Return whether ``folder`` holds a successful run with the settings and data of this `run` command."""
     from torchtitan_diloco.cli.run import PARSER, request_of
-    from torchtitan_diloco.launcher.folder import CONFIG, RUN
     from torchtitan_diloco.launcher.launch import prepare_data
-    from torchtitan_diloco.observe.rollback_requests import has_pending_request
     from torchtitan_diloco.observe.summary.folder import read_folders
     from torchtitan_diloco.observe.views.alerts import has_diverged
 
@@ -73,15 +73,15 @@ def is_trained(folder: Path, argv: list[str]) -> bool:
         options.file, overrides, islands=None, ranks=options.ranks, max_restarts=0, fresh=False
     )
     with suppress(UserError, OSError, ValueError, KeyError):  # `run` reports what is wrong with the folder
-        record = json.loads((folder / RUN).read_bytes())
-        before = load_config(folder / CONFIG).config
+        record = json.loads(RunPaths(folder).launch_record.read_bytes())
+        before = load_config(RunPaths(folder).config).config
         run = read_folders(folder)
         return (
             _is_same_run(before, request.config, request.defaulted)
             and record["ranks"] == list(request.ranks.values())
             and all(run.summaries()[island].state == "done" for island in request.ranks)
             and not has_diverged(run)
-            and not any(map(has_pending_request, folder.glob("island-*")))
+            and not any(map(has_pending_request, RunPaths(folder).island_folders().values()))
             and record["digests"]["data"] == prepare_data(request.config, request.ranks).manifests
         )
     return False
@@ -113,7 +113,7 @@ def is_own_export(folder: Path) -> bool:
     with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
         index = json.loads((folder / "model.safetensors.index.json").read_bytes())
         return bool(EXPORTED_BY.items() <= index["metadata"].items())
-    return (folder / RECORD_FILE).is_file()
+    return StepPaths(folder).model_record.is_file()
 
 
 def replace_export(old: Path, new: Path, overwrite: bool, inputs: Mapping[str, str]) -> None:

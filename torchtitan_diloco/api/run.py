@@ -15,7 +15,7 @@ from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.reading import RESUMES, EventTail, curve
 from torchtitan_diloco.observe.scores import Score, scores
-from torchtitan_diloco.observe.summary.stored import by_island
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -246,18 +246,19 @@ class Run:
             island = min(folders, default=0)
         if island not in folders:
             raise UserError(f"{self.folder} has no folder of island {island}; its islands are {self.islands}")
-        return EventTail(folders[island] / "events.jsonl")
+        return EventTail(IslandPaths(folders[island]).events)
 
     def _island_folders(self) -> dict[int, Path]:
-        return {island: path for place in self._locations for island, path in by_island(place.find())}
+        runs = (RunPaths(place.find()) for place in self._locations)
+        return {island: path for run in runs for island, path in run.island_folders().items()}
 
     def _flags(self, *, island: int | None, **options: object) -> list[str]:
         """Return the arguments of a command that reads this run. The command's parser checks their values."""
         folders = [place.find() for place in self._locations]
-        run = next((folder for folder in folders if island in dict(by_island(folder))), folders[0])
+        run = next((folder for folder in folders if island in RunPaths(folder).island_folders()), folders[0])
         # A run of torchrun has no config.toml, so its own file serves as long as that still names this folder.
         with suppress(UserError):
-            if not (run / "config.toml").is_file() and run_folders(self._path, island)[0].absolute() == run:
+            if not RunPaths(run).config.is_file() and run_folders(self._path, island)[0].absolute() == run:
                 run = self._path
         options["island"] = island
         return [str(run), *(f"--{name}={value}" for name, value in options.items() if value is not None)]

@@ -14,6 +14,7 @@ from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, Resumable
 from torchtitan_diloco.starting.inputs import Inputs
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 _LOG_BYTES = 1 << 16
 _TRACEBACK = re.compile(r"^(\[rank\d+\]: |)Traceback .*\n(?:\1 .*\n)+.*", re.MULTILINE)
@@ -135,8 +136,8 @@ def train(
 
 def _tracebacks(folder: Path) -> Iterator[str]:
     """Yield the first traceback near the end of each island's latest log. The later ones are its consequences."""
-    for island in sorted(folder.glob("island-*")):
-        logs = sorted(island.glob("logs/[0-9]*.log"))  # named by their start times
+    for island in RunPaths(folder).island_folders().values():
+        logs = sorted(IslandPaths(island).logs.glob("[0-9]*.log"))  # named by their start times
         if not logs:
             continue
         with logs[-1].open("rb") as log:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, Files, read_marker
+from torchtitan_diloco.checkpoint.commit_marker import Files, read_marker
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.amendments import Amendment, amended, history, in_order
@@ -17,6 +17,7 @@ from torchtitan_diloco.outer.budget import AgreedBudget, merged_tokens
 from torchtitan_diloco.outer.compared import MANIFEST
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.leases import run_positions
+from torchtitan_diloco.store.folder import ANY_ISLAND, ANY_STEP, RunPaths, StepPaths, island_of
 
 SETTING = "checkpoint.initial_load_path"
 RECORD = "for_branches"
@@ -36,14 +37,13 @@ class Stored:
     def read(cls, folder: Path) -> "Stored":
         """Raises ValueError if it is damaged."""
         milestone = milestones.read_milestone(folder) if milestones.is_milestone(folder) else None
-        files = (
-            milestone.files if milestone else read_marker(folder).files if (folder / SEAL).exists() else {}
-        )
+        has_marker = StepPaths(folder).commit_marker.exists()
+        files = milestone.files if milestone else read_marker(folder).files if has_marker else {}
         try:
-            description = json.loads((folder / milestones.DESCRIPTION).read_bytes())
+            description = json.loads(StepPaths(folder).description.read_bytes())
         except (OSError, ValueError) as error:
-            if milestones.DESCRIPTION in files or not isinstance(error, FileNotFoundError):
-                raise ValueError(f"{milestones.DESCRIPTION} cannot be read ({error})") from error
+            if StepPaths.description in files or not isinstance(error, FileNotFoundError):
+                raise ValueError(f"{StepPaths.description} cannot be read ({error})") from error
             description = {}
         return cls(folder, files, description, milestone)
 
@@ -207,7 +207,7 @@ class BranchPoint:
             yield Finding(
                 f"under gossip each island saves only its own state, and that of {absent} other island(s) is not here: "
                 f"{model}their data positions are estimated",
-                "copy their checkpoints of this round to the same place in their island-N folders",
+                f"copy their checkpoints of this round to the same place in their {ANY_ISLAND.path} folders",
             )
 
     @property
@@ -271,11 +271,12 @@ def _order_of(stored: Stored) -> Mapping[str, Any]:
 def _gossip_peers(stored: Stored) -> Iterator[Stored]:
     """Find the other islands' states of the same round, at the same place in their folders."""
     folder = stored.folder.resolve()
-    island = next((parent for parent in folder.parents if parent.match("island-[0-9]*")), None)
-    for other in sorted(island.parent.glob("island-[0-9]*")) if island else ():
-        assert island is not None
+    island = next((parent for parent in folder.parents if island_of(parent) is not None), None)
+    if island is None:
+        return
+    for other in RunPaths.of_island(island).island_folders().values():
         # Islands with their own sync interval reach a round at different steps.
-        steps = (other / folder.parent.relative_to(island)).glob("step-*") if other != island else ()
+        steps = (other / folder.parent.relative_to(island)).glob(ANY_STEP) if other != island else ()
         for candidate in sorted(steps, key=lambda path: (path.name != folder.name, path.name)):
             with suppress(ValueError, KeyError):
                 peer = Stored.read(candidate)

@@ -8,16 +8,11 @@ import msgspec
 
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.outer.lineage import State, is_ancestor
-
-PROGRESS = "command.json"
-SKIPPED = "command.skipped"
-"""The steps of the milestones that were pruned while they waited, and that no alert has named yet."""
-ELSEWHERE = "command.elsewhere.json"
-"""At an island that does not run the command, a ``Progress`` of the milestones that the one that does has too."""
+from torchtitan_diloco.store.folder import MilestonesPaths
 
 
 class Progress(msgspec.Struct):
-    """The content of ``PROGRESS``.
+    """The content of `MilestonesPaths.progress`.
 
     Attributes:
         done: The ``Milestone.time`` of the latest milestone whose command has ended.
@@ -58,7 +53,7 @@ def _precedes(earlier: State, later: State) -> bool:
     return len(earlier["fragments"]) != len(later["fragments"]) or is_ancestor(earlier, later)
 
 
-def progress_in(folder: Path, name: str = PROGRESS) -> Progress | None:
+def progress_in(folder: Path, name: str = MilestonesPaths.progress) -> Progress | None:
     with suppress(OSError, ValueError):
         return msgspec.json.decode((folder / name).read_bytes(), type=Progress)
     return None
@@ -66,10 +61,10 @@ def progress_in(folder: Path, name: str = PROGRESS) -> Progress | None:
 
 def note_elsewhere(folder: Path, step: int, outer: State) -> None:
     """Record that another island runs the command for a milestone, so that `publish` here can name it if it is discarded."""
-    progress = progress_in(folder, ELSEWHERE) or Progress()
+    progress = progress_in(folder, MilestonesPaths.elsewhere) or Progress()
     progress.succeed(step, outer)
     with suppress(OSError):
-        write_whole(folder / ELSEWHERE, [msgspec.json.encode(progress)])
+        write_whole(MilestonesPaths(folder).elsewhere, [msgspec.json.encode(progress)])
 
 
 def failure_in(folder: Path) -> str:
@@ -78,20 +73,20 @@ def failure_in(folder: Path) -> str:
 
 def forget_command(folder: Path) -> None:
     """End the alert of a command that is no longer set, and let its milestones be pruned."""
-    for name in (PROGRESS, SKIPPED):
+    for name in (MilestonesPaths.progress, MilestonesPaths.skipped):
         with suppress(OSError):
             (folder / name).unlink()
 
 
 def note_skipped(folder: Path, step: int) -> None:
-    with suppress(OSError), open(folder / SKIPPED, "a") as file:
+    with suppress(OSError), open(MilestonesPaths(folder).skipped, "a") as file:
         file.write(f"{step}\n")
 
 
 def take_skipped(folder: Path) -> list[str]:
     """Return the steps that ``note_skipped`` has been given since the last call."""
     with suppress(OSError, ValueError):
-        taken = (folder / SKIPPED).replace(folder / f".{SKIPPED}")
+        taken = (MilestonesPaths(folder).skipped).replace(folder / f".{MilestonesPaths.skipped}")
         steps = taken.read_text().split()
         taken.unlink()
         return steps

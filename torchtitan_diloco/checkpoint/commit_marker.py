@@ -6,7 +6,6 @@ does not import torch.
 
 import json
 import os
-import re
 import sys
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
@@ -16,11 +15,7 @@ from typing import Any, Self
 import xxhash
 
 from torchtitan_diloco.durable import sync, write_whole
-
-SEAL = "complete.json"
-DESCRIPTION = "outer.json"  # of the outer state, in a checkpoint, milestone, fork or rollback request
-UNFINISHED, DELETED = "unfinished-", "deleted-"
-"""Name prefixes of folders that are being written or deleted."""
+from torchtitan_diloco.store.folder import DELETED, UNFINISHED, StepPaths, step_folders, step_of
 
 PIECE = 1 << 22  # bytes
 FORMAT = 1
@@ -113,13 +108,14 @@ def hashed(path: Path) -> tuple[int, str]:
 def write_marker(folder: Path, seal: CommitMarker) -> None:
     """Commit the checkpoint in ``folder``. Raises OSError."""
     content = {"format": FORMAT, **asdict(seal)}
-    write_whole(folder / SEAL, [json.dumps({**content, "checksum": _checksum(content)}, indent=1).encode()])
+    text = json.dumps({**content, "checksum": _checksum(content)}, indent=1)
+    write_whole(StepPaths(folder).commit_marker, [text.encode()])
 
 
 def read_marker(folder: Path) -> CommitMarker:
     """Read the commit marker. Raises ValueError if it is missing or invalid."""
     try:
-        content = json.loads((folder / SEAL).read_bytes())
+        content = json.loads(StepPaths(folder).commit_marker.read_bytes())
         if content.pop("checksum") != _checksum(content):
             raise ValueError
         if content.pop("format") != FORMAT:
@@ -127,9 +123,9 @@ def read_marker(folder: Path) -> CommitMarker:
         files = {name: (size, digest) for name, (size, digest) in content.pop("files").items()}
         return CommitMarker(**content | {"files": files, "states": tuple(content["states"])})
     except FileNotFoundError:
-        raise ValueError(f"it has no {SEAL}, which is written last") from None
+        raise ValueError(f"it has no {StepPaths.commit_marker}, which is written last") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        raise ValueError(f"its {SEAL} is damaged, or from another release") from None
+        raise ValueError(f"its {StepPaths.commit_marker} is damaged, or from another release") from None
 
 
 def _checksum(content: Mapping[str, Any]) -> str:
@@ -165,8 +161,8 @@ def incomplete(folder: Path, files: Files) -> str:
 def checkpoints(folder: Path) -> list[Found]:
     """List the checkpoints in a folder, newest first, followed by incomplete ones."""
     found = []
-    for path in folder.iterdir() if folder.is_dir() else ():
-        if re.fullmatch(rf"({UNFINISHED})?step-\d+", path.name) and path.is_dir():
+    for path in (*step_folders(folder), *step_folders(folder, UNFINISHED)):
+        if path.is_dir():
             try:
                 found.append(Found(path, read_marker(path)))
             except ValueError as error:
@@ -179,10 +175,6 @@ def checkpoints(folder: Path) -> list[Found]:
 def complete_checkpoints(folder: Path) -> list[tuple[Path, CommitMarker]]:
     """List the path and commit marker of each complete checkpoint in a folder, newest first."""
     return [(one.path, one.seal) for one in checkpoints(folder) if one.seal]
-
-
-def step_of(path: Path) -> int:
-    return int(path.name.rpartition("-")[2])
 
 
 def last_checkpoint(folder: str | Path) -> int | None:

@@ -9,10 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint.command_progress import ancestry, note_elsewhere
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, CommitMarker, complete_checkpoints, hashed
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, complete_checkpoints, hashed
 from torchtitan_diloco.checkpoint.milestone_command import ALERT
 from torchtitan_diloco.checkpoint.milestones import (
-    DESCRIPTION,
     Content,
     Milestone,
     MilestoneWriter,
@@ -22,13 +21,13 @@ from torchtitan_diloco.checkpoint.milestones import (
     move_aside,
     write_description,
 )
-from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, TOKENIZER
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import Event, latest_event
 from torchtitan_diloco.outer.origin import first_step
 from torchtitan_diloco.runtime import follow, report_only
+from torchtitan_diloco.store.folder import IslandPaths, StepPaths
 
 
 class IslandMilestones:
@@ -77,7 +76,7 @@ class IslandMilestones:
         if not newest or self._trace.folder is None:
             return
         checkpoint, marker = newest[0]
-        latest = latest_event(self._trace.folder / "events.jsonl", _is_save_or_finish)
+        latest = latest_event(IslandPaths(self._trace.folder).events, _is_save_or_finish)
         if not (latest and latest["event"] == "end" and latest["step"] == marker.step):
             return
         # A longer run may convert the island's own step to another step than the finished run did.
@@ -96,9 +95,8 @@ class IslandMilestones:
 
     def _keep(self, step: int, checkpoint: Path, marker: CommitMarker, is_final: bool) -> None:
         try:
-            description = (
-                json.loads((checkpoint / DESCRIPTION).read_bytes()) if DESCRIPTION in marker.files else {}
-            )
+            is_described = StepPaths.description in marker.files
+            description = json.loads(StepPaths(checkpoint).description.read_bytes()) if is_described else {}
             if is_final:
                 self._discard_earlier_state(step, marker, description.get("outer"))
             fill = partial(_link, checkpoint, marker, description)
@@ -155,21 +153,23 @@ def _is_save_or_finish(event: Event) -> bool:
 
 def _is_copy(milestone: Milestone, marker: CommitMarker) -> bool:
     """Return whether a milestone has the files of a checkpoint. Each of them has its own description."""
-    linked = milestone.files.keys() - {DESCRIPTION, SEAL}
+    linked = milestone.files.keys() - {StepPaths.description, StepPaths.commit_marker}
     return all(milestone.files[name] == marker.files.get(name) for name in linked)
 
 
 def _link(checkpoint: Path, marker: CommitMarker, description: Mapping[str, Any], folder: Path) -> Content:
     if (outer := description.get("outer")) is None:  # the model itself is the global state
-        for name in (*marker.files, SEAL):
+        for name in (*marker.files, StepPaths.commit_marker):
             link_or_copy(checkpoint / name, folder / name)
-        return {**marker.files, SEAL: hashed(folder / SEAL)}, None, None
+        return {**marker.files, StepPaths.commit_marker: hashed(StepPaths(folder).commit_marker)}, None, None
     parts = parts_by_tensor(description["tensors"])
     files = {
         file: marker.files[file] for name in global_tensors(outer) for file in parts.get(name, {}).values()
     }
     record = {
-        n: entry for n, entry in marker.files.items() if n.partition("/")[0] in (RECORD_FILE, TOKENIZER)
+        n: entry
+        for n, entry in marker.files.items()
+        if n.partition("/")[0] in (StepPaths.model_record, StepPaths.tokenizer)
     }
     for file in (*files, *record):
         link_or_copy(checkpoint / file, folder / file)

@@ -13,9 +13,7 @@ from typing import Any
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.outer.lineage import Fork, loses_to
 from torchtitan_diloco.outer.rollback import combined_lineage
-
-FILE = "lost.json"
-"""In the folder of an island whose run has ended with another history, which it has never loaded."""
+from torchtitan_diloco.store.folder import IslandPaths
 
 State = Mapping[str, Any]
 """The result of ``OuterState.describe``."""
@@ -35,9 +33,9 @@ class KnownHistory:
 
     @classmethod
     def of(cls, island_folder: Path, newest: State | None) -> "KnownHistory":
-        """Add the island's ``FILE``, unless the island has trained or loaded another state since it was written."""
+        """Add the island's ``lost.json``, unless the island has trained or loaded another state since it was written."""
         with suppress(OSError, ValueError, KeyError, TypeError):
-            lost = json.loads((island_folder / FILE).read_bytes())
+            lost = json.loads(IslandPaths(island_folder).lost.read_bytes())
             if newest is not None and lost["lineage"] == _lineage(newest):
                 return cls(newest, int(lost["slot"]))
         return cls(newest)
@@ -51,7 +49,8 @@ class KnownHistory:
 
 def record_loss(island_folder: Path, state: State, fork: Fork) -> None:
     """Record that the run has ended without the commits that ``state`` has after ``fork``. Raises OSError."""
-    write_whole(island_folder / FILE, [json.dumps({"lineage": _lineage(state), "slot": fork.slot}).encode()])
+    text = json.dumps({"lineage": _lineage(state), "slot": fork.slot})
+    write_whole(IslandPaths(island_folder).lost, [text.encode()])
 
 
 def _lineage(state: State) -> str:

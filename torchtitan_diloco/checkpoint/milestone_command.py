@@ -16,27 +16,20 @@ from pathlib import Path
 import msgspec
 
 from torchtitan_diloco.checkpoint.command_environment import login_variables, without_gpus
-from torchtitan_diloco.checkpoint.command_progress import (
-    ELSEWHERE,
-    PROGRESS,
-    Progress,
-    ancestry,
-    progress_in,
-    take_skipped,
-)
-from torchtitan_diloco.checkpoint.milestones import MANIFEST, Milestone, milestones
+from torchtitan_diloco.checkpoint.command_progress import Progress, ancestry, progress_in, take_skipped
+from torchtitan_diloco.checkpoint.milestones import Milestone, milestones
 from torchtitan_diloco.config.schema.milestones import MilestonesConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.events import MILESTONE_COMMAND
 from torchtitan_diloco.runtime import report_only, start_thread, threading, time
+from torchtitan_diloco.store.folder import ANY_STEP, MilestonesPaths, StepPaths
 from torchtitan_diloco.user_command import CommandResult, program_of, run_command
 
 logger = logging.getLogger(__name__)
 
 SETTING = "milestones.command"
 ALERT = MILESTONE_COMMAND
-LOG = "command.log"
 POLL_S = 2.0
 _STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 _SIGNALLED = {code for number in _STOP_SIGNALS for code in (-number, 128 + number)}
@@ -112,7 +105,7 @@ class MilestoneCommand:
         # The milestones from before the command was first set are not new.
         self._progress = stored or Progress(times[-1])
         self._stored = stored and msgspec.json.encode(stored)
-        if stored is None and (elsewhere := progress_in(self._folder, ELSEWHERE)):
+        if stored is None and (elsewhere := progress_in(self._folder, MilestonesPaths.elsewhere)):
             self._progress.begun = elsewhere.begun
         has_discarded = bool(usable and self._progress.discarded_steps(usable[-1].step, usable[-1].outer))
         if by_hand and (stored is None or stored.failure or has_discarded):
@@ -125,7 +118,7 @@ class MilestoneCommand:
 
     def finish(self, should_stop: Callable[[], object]) -> None:
         """Wait for the commands of the remaining milestones, until ``should_stop``."""
-        logger.info("waiting for %s to end; its output is in %s", SETTING, self._folder / LOG)
+        logger.info("waiting for %s to end; its output is in %s", SETTING, MilestonesPaths(self._folder).log)
         self._is_finishing.set()
         while self._thread.is_alive() and not should_stop():
             time.sleep(0.1)
@@ -161,7 +154,10 @@ class MilestoneCommand:
         while not is_last:
             is_last = self._is_finishing.wait(POLL_S)
             with suppress(OSError):  # the file system may recover
-                listed = {(path, path.stat().st_mtime_ns) for path in self._folder.glob(f"step-*/{MANIFEST}")}
+                listed = {
+                    (path, path.stat().st_mtime_ns)
+                    for path in self._folder.glob(f"{ANY_STEP}/{StepPaths.manifest}")
+                }
                 if listed and listed != seen:
                     self._save()
                     if is_last or self._publisher.knows_history():
@@ -170,7 +166,7 @@ class MilestoneCommand:
 
     def _handle_all(self) -> None:
         while not self._must_stop():
-            with _locked(self._folder / LOG) as is_ours:
+            with _locked(MilestonesPaths(self._folder).log) as is_ours:
                 if is_ours:
                     self._save()
                     self._report()  # also a failure of the previous job, whose alert has ended with that job
@@ -213,7 +209,7 @@ class MilestoneCommand:
         found = []
         if problem:
             found.append(
-                f"{program_of(self._config.command)} {problem} at step {step}; see {self._folder / LOG}"
+                f"{program_of(self._config.command)} {problem} at step {step}; see {MilestonesPaths(self._folder).log}"
             )
         if skipped := take_skipped(self._folder):
             found.append(
@@ -240,7 +236,7 @@ class MilestoneCommand:
         watcher = start_thread("milestone-watch", watch, on_failure=report_only)
         try:
             with (
-                open(self._folder / LOG, "ab", buffering=0) as log,
+                open(MilestonesPaths(self._folder).log, "ab", buffering=0) as log,
                 without_gpus(variables)
                 if self._publisher.hides_gpus
                 else nullcontext(variables) as environment,
@@ -278,7 +274,7 @@ class MilestoneCommand:
         encoded = msgspec.json.encode(self._progress)
         try:
             if stored != self._progress:
-                write_whole(self._folder / PROGRESS, [encoded])
+                write_whole(MilestonesPaths(self._folder).progress, [encoded])
             self._stored = encoded
         except OSError as error:
             logger.warning("%s", unwritable(self._folder, error, SETTING))
@@ -286,7 +282,7 @@ class MilestoneCommand:
 
 def _presence(milestone: Milestone) -> Callable[[], bool]:
     """Return a test of whether the milestone is still in its place. After a rollback, another may get its name."""
-    manifest = milestone.path / MANIFEST
+    manifest = StepPaths(milestone.path).manifest
     written = manifest.stat().st_mtime_ns
 
     def is_kept() -> bool:

@@ -8,7 +8,6 @@ folder gets its name once all are on the disk. Commands use this module, so it d
 import json
 import logging
 import os
-import re
 import shutil
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -19,17 +18,20 @@ from typing import TYPE_CHECKING, Any
 import xxhash
 
 from torchtitan_diloco.checkpoint.command_progress import note_skipped, progress_in
-from torchtitan_diloco.checkpoint.commit_marker import (
-    DELETED,
-    DESCRIPTION,
-    UNFINISHED,
-    Files,
-    set_aside,
-    step_of,
-)
+from torchtitan_diloco.checkpoint.commit_marker import Files, set_aside
 from torchtitan_diloco.durable import sync, write_whole
 from torchtitan_diloco.errors import Damaged, Finding, UserError
 from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.store.folder import (
+    DELETED,
+    DISCARDED,
+    MILESTONES,
+    UNFINISHED,
+    StepPaths,
+    step_folders,
+    step_name,
+    step_of,
+)
 from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
 
 if TYPE_CHECKING:
@@ -37,13 +39,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-FOLDER = "milestones"
-"""Subfolder of the hub's folder and of an island's checkpoint folder."""
-DISCARDED = "discarded"
-"""Subfolder of ``FOLDER`` for the milestones of abandoned histories. Only those of an overtaking are deleted."""
-MANIFEST = "milestone.json"
-FINAL = "final"
-"""An empty file in the milestone of a state in which the run has finished. The run may have been lengthened since."""
 FORMAT = 2
 READABLE = (1, FORMAT)
 
@@ -90,7 +85,7 @@ class Milestone:
         if missing := [name for name in self.files if not (self.path / name).exists()]:
             remote = self.hub and self.hub["remote"]
             remedy = (
-                f"copy the files in <hub.dir>/{FOLDER}/{remote} of each hub worker into it"
+                f"copy the files in <hub.dir>/{MILESTONES}/{remote} of each hub worker into it"
                 if remote
                 else "choose another milestone"
             )
@@ -102,23 +97,23 @@ Content = tuple[Files, Mapping[str, Any] | None, Mapping[str, Any] | None]
 
 
 def is_milestone(path: Path) -> bool:
-    return (path / MANIFEST).is_file()
+    return StepPaths(path).manifest.is_file()
 
 
 def holds_final_model(path: Path) -> bool:
-    return (path / FINAL).exists()
+    return StepPaths(path).final.exists()
 
 
 def mark_final(path: Path) -> None:
     """Exempt a milestone from all pruning. Raises OSError."""
     if not holds_final_model(path):
-        write_whole(path / FINAL, [])
+        write_whole(StepPaths(path).final, [])
 
 
 def read_milestone(path: Path) -> Milestone:
     """Read the manifest in ``path``. Raises ValueError if it is missing, damaged or of another format."""
     try:
-        content = json.loads((path / MANIFEST).read_bytes())
+        content = json.loads(StepPaths(path).manifest.read_bytes())
         found, checksum = content["format"], content.pop("checksum")
         if found in READABLE and checksum == _checksum(content):
             if found == 1 and content["hub"]:
@@ -126,20 +121,20 @@ def read_milestone(path: Path) -> Milestone:
             files = {name: (size, digest) for name, (size, digest) in content["files"].items()}
             return Milestone(path, content["step"], content["time"], files, content["outer"], content["hub"])
     except FileNotFoundError:
-        raise ValueError(f"it has no {MANIFEST}") from None
+        raise ValueError(f"it has no {StepPaths.manifest}") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         found = FORMAT
     raise ValueError(
-        f"its {MANIFEST} is damaged"
+        f"its {StepPaths.manifest} is damaged"
         if found in READABLE
         else f"it has format {found!r}, this version reads {FORMAT}; upgrade torchtitan-diloco"
     )
 
 
 def milestones(folder: Path) -> list[Milestone]:
-    """List the milestones in a ``FOLDER``, oldest first. Unreadable ones are logged and left in place."""
+    """List the milestones in a folder, oldest first. Unreadable ones are logged and left in place."""
     found = []
-    for path in _named(folder):
+    for path in step_folders(folder):
         try:
             found.append(read_milestone(path))
         except ValueError as error:
@@ -155,7 +150,7 @@ def set_aside_after(
 
     Those in ``spare`` stay.
     """
-    later = {path for path in _named(folder) if step_of(path) > step}
+    later = {path for path in step_folders(folder) if step_of(path) > step}
     if slot is not None:
         later |= {one.path for one in milestones(folder) if one.outer and one.outer["slot"] > slot}
     return move_aside(later.difference(spare))
@@ -218,16 +213,16 @@ class MilestoneWriter:
         if not interval:
             return None
         set_aside_after(self.folder, step)
-        target = self.folder / f"step-{step}"
+        target = self.folder / step_name(step)
         if is_final and is_milestone(target):
             mark_final(target)
         elif is_final and target.exists():  # a purge deletes files, and leaves their folders
             shutil.rmtree(target)
-        if step // interval <= max([began, *map(step_of, _named(self.folder))]) // interval:
+        if step // interval <= max([began, *map(step_of, step_folders(self.folder))]) // interval:
             return None
         for leftover in (*self.folder.glob(f"{UNFINISHED}*"), *self.folder.glob(f"{DELETED}*")):
             shutil.rmtree(leftover, ignore_errors=True)
-        unfinished = self.folder / f"{UNFINISHED}step-{step}"
+        unfinished = self.folder / f"{UNFINISHED}{target.name}"
         try:
             unfinished.mkdir(parents=True)
             files, outer, hub = fill(unfinished)
@@ -242,7 +237,8 @@ class MilestoneWriter:
             }
             content = json.loads(json.dumps(content))  # the checksum covers what a reader sees
             write_whole(
-                unfinished / MANIFEST, [json.dumps({**content, "checksum": _checksum(content)}).encode()]
+                StepPaths(unfinished).manifest,
+                [json.dumps({**content, "checksum": _checksum(content)}).encode()],
             )
             if is_final:
                 mark_final(unfinished)
@@ -286,8 +282,8 @@ def global_tensors(outer: Mapping[str, Any]) -> list[str]:
 def write_description(folder: Path, description: Mapping[str, Any], tensors: Files) -> Files:
     """Write ``outer.json`` for the files ``tensors``, and return all files. Raises OSError."""
     text = json.dumps({**description, "tensors": tensors}, indent=1).encode()
-    write_whole(folder / DESCRIPTION, [text])
-    return {**tensors, DESCRIPTION: (len(text), xxhash.xxh3_128_hexdigest(text))}
+    write_whole(StepPaths(folder).description, [text])
+    return {**tensors, StepPaths.description: (len(text), xxhash.xxh3_128_hexdigest(text))}
 
 
 def link_or_copy(source: Path, target: Path) -> None:
@@ -299,11 +295,6 @@ def link_or_copy(source: Path, target: Path) -> None:
     except OSError:
         shutil.copyfile(source, target)
         sync(target)
-
-
-def _named(folder: Path) -> list[Path]:
-    paths = folder.iterdir() if folder.is_dir() else ()
-    return sorted((path for path in paths if re.fullmatch(r"step-\d+", path.name)), key=step_of)
 
 
 def _checksum(content: Mapping[str, Any]) -> str:

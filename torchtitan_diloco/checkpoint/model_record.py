@@ -25,15 +25,14 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.identity import Identity
+from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.migrations.defaults import resolved_choices
 from torchtitan_diloco.store.migrations.model_record import migrate_record_settings
 
-RECORD_FILE = "model_record.json"
 AVERAGED = "averaged.json"
 """In an export of a mean of milestones, the file that names their steps."""
 EXPORTED_BY = {"exported_by": "torchtitan-diloco"}
 """Marks an export in safetensors files, which has no record. It stands in the metadata of their index."""
-TOKENIZER = "tokenizer"
 FORMAT = 2
 BOS = "documents_begin_with_bos"
 """The key in the settings for ``framing.trains_with_bos``. Records from before 0.5.0 lack it."""
@@ -67,8 +66,9 @@ class ModelRecord:
             "settings": self.settings,
             "tokenizer": {name: xxhash.xxh3_128_hexdigest(data) for name, data in self.tokenizer.items()},
         }
-        files = {f"{TOKENIZER}/{name}": data for name, data in self.tokenizer.items()}
-        files[RECORD_FILE] = json.dumps(content | {"checksum": _checksum(content)}, indent=1).encode()
+        files = {f"{StepPaths.tokenizer}/{name}": data for name, data in self.tokenizer.items()}
+        content["checksum"] = _checksum(content)
+        files[StepPaths.model_record] = json.dumps(content, indent=1).encode()
         for name, data in files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             write_whole(folder / name, [data])
@@ -80,23 +80,23 @@ class ModelRecord:
 
         Raises UserError, which names ``setting``, if the record is damaged or of a later format.
         """
-        if RECORD_FILE not in files and not (folder / RECORD_FILE).exists():
+        if StepPaths.model_record not in files and not StepPaths(folder).model_record.exists():
             return None
         try:
-            content = json.loads((folder / RECORD_FILE).read_bytes())
+            content = json.loads(StepPaths(folder).model_record.read_bytes())
             if content["format"] not in (1, FORMAT):
                 raise UserError(
-                    f"{setting}: {folder / RECORD_FILE} has format {content['format']!r}; upgrade torchtitan-diloco"
+                    f"{setting}: {StepPaths(folder).model_record} has format {content['format']!r}; upgrade torchtitan-diloco"
                 )
             if content.pop("checksum") != _checksum(content):
-                raise ValueError(f"{RECORD_FILE} does not match its checksum")
+                raise ValueError(f"{StepPaths.model_record} does not match its checksum")
             if content["format"] == 1:
                 content["settings"] = migrate_record_settings(content["settings"])
             record = cls(content["identity"], content["settings"])
             for name, digest in content["tokenizer"].items() if tokenizer else ():
-                record.tokenizer[name] = (folder / TOKENIZER / name).read_bytes()
+                record.tokenizer[name] = (StepPaths(folder).tokenizer / name).read_bytes()
                 if xxhash.xxh3_128_hexdigest(record.tokenizer[name]) != digest:
-                    raise ValueError(f"{TOKENIZER}/{name} does not match its hash")
+                    raise ValueError(f"{StepPaths.tokenizer}/{name} does not match its hash")
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise UserError(
                 f"{setting}: the model record in {folder} is damaged ({error}); copy it again, or use another step"
@@ -125,7 +125,7 @@ class ModelRecord:
         if not self.settings:
             return given or RunConfig()
         trained = msgspec.convert(self.settings, RunConfig)
-        trained.model.hf_assets_path = str(folder / TOKENIZER)
+        trained.model.hf_assets_path = str(StepPaths(folder).tokenizer)
         for key, value in resolved_choices(self.settings).items():
             put(trained, key, value)
         if given is None:

@@ -18,12 +18,13 @@ from typing import Any
 import torch
 import xxhash
 
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, HashingReader
+from torchtitan_diloco.checkpoint.commit_marker import HashingReader
 from torchtitan_diloco.durable import sync, write_whole
 from torchtitan_diloco.errors import Damaged, Finding
 from torchtitan_diloco.outer import safetensors_io
 from torchtitan_diloco.outer.offload import remember_file
 from torchtitan_diloco.outer.sharded import ShardedTensor
+from torchtitan_diloco.store.folder import StepPaths
 
 State = tuple[dict[str, Any], dict[str, torch.Tensor]]
 """The result of a method's ``state``: JSON metadata and flat tensors by name."""
@@ -52,8 +53,8 @@ class OuterParts:
         for name, tensor in tensors.items():
             files |= self._put(folder, name, tensor)
         text = json.dumps({**description, "tensors": files}, indent=1).encode()
-        write_whole(folder / DESCRIPTION, [text])
-        return files | {DESCRIPTION: (len(text), xxhash.xxh3_128_hexdigest(text))}
+        write_whole(StepPaths(folder).description, [text])
+        return files | {StepPaths.description: (len(text), xxhash.xxh3_128_hexdigest(text))}
 
     def _put(self, folder: Path, name: str, tensor: torch.Tensor) -> Files:
         if name in self._files:
@@ -90,12 +91,12 @@ class OuterParts:
             UserError: A file is missing or damaged.
         """
         try:
-            description = json.loads((folder / DESCRIPTION).read_bytes())
+            description = json.loads(StepPaths(folder).description.read_bytes())
             files = {name: (size, digest) for name, (size, digest) in description.pop("tensors").items()}
         except FileNotFoundError:
             return None
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-            raise _damaged(folder / DESCRIPTION, str(error)) from error
+            raise _damaged(StepPaths(folder).description, str(error)) from error
         if not tensors:
             return description, {}
         state: State = description, {}

@@ -8,15 +8,15 @@ from torchtitan_diloco.checkpoint.command_progress import Progress, progress_in
 from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints
 from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
 from torchtitan_diloco.checkpoint.milestone_command import ALERT, SETTING, Publisher
-from torchtitan_diloco.checkpoint.milestones import FOLDER, Milestone
+from torchtitan_diloco.checkpoint.milestones import Milestone
 from torchtitan_diloco.checkpoint.rollbacks import newest_state
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import read_state
-from torchtitan_diloco.observe.rollback_requests import requested_rollbacks, run_folder_of
-from torchtitan_diloco.observe.run_news import read_news
+from torchtitan_diloco.observe.rollback_requests import read_news, requested_rollbacks
 from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
 from torchtitan_diloco.outer.rollback import is_discarded, rollbacks_of
+from torchtitan_diloco.store.folder import MILESTONES, HubPaths, RunPaths
 
 HANDS_OVER = "TORCHTITAN_DILOCO_HANDS_OVER"
 """Set by a job script that submits a small job for the commands that remain at the run's end."""
@@ -32,7 +32,7 @@ class HubPublisher(Publisher):
     """The hub with the folder ``root``. While it runs, it reads the alert from ``command.json`` itself."""
 
     def __init__(self, root: Path, is_stopping: Callable[[], object] = lambda: False) -> None:
-        super().__init__(root / FOLDER, is_stopping)
+        super().__init__(HubPaths(root).milestones, is_stopping)
         self._root = root
 
     def report(self, alert: str) -> None:
@@ -57,7 +57,7 @@ class IslandPublisher(Publisher):
         hides_gpus: bool = False,
     ) -> None:
         self._checkpoints = island / config.checkpoint.folder
-        super().__init__(self._checkpoints / FOLDER, is_stopping)
+        super().__init__(self._checkpoints / MILESTONES, is_stopping)
         self.hides_gpus = hides_gpus
         self._island = island
         self._id = config.island.id
@@ -80,7 +80,7 @@ class IslandPublisher(Publisher):
     def usable(self) -> list[Milestone]:
         newest = newest_state(self._checkpoints)
         known = KnownHistory.of(self._island, newest)
-        rollbacks = [*requested_rollbacks(run_folder_of(self._island)), *rollbacks_of(newest or {})]
+        rollbacks = [*requested_rollbacks(RunPaths.of_island(self._island).path), *rollbacks_of(newest or {})]
         return [
             one
             for one in super().usable()
@@ -93,7 +93,7 @@ class IslandPublisher(Publisher):
             f"{SETTING} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
             "a site that has it"
         )
-        rollbacks = requested_rollbacks(run_folder_of(self._island))
+        rollbacks = requested_rollbacks(RunPaths.of_island(self._island).path)
         begun = (progress_in(self.folder) or Progress()).begun
         steps = [str(step) for step, state in begun.items() if state and is_discarded(state, rollbacks, step)]
         if steps:

@@ -16,28 +16,25 @@ from secrets import token_hex
 from typing import Any
 
 from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.commit_marker import (
-    DESCRIPTION,
-    UNFINISHED,
-    complete_checkpoints,
-    incomplete,
-)
+from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints, incomplete
 from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
 from torchtitan_diloco.durable import sync, write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.requests import note_offered
-from torchtitan_diloco.observe.rollback_requests import (
-    FOLDER,
-    requested_generation,
-    requested_rollbacks,
-)
+from torchtitan_diloco.observe.rollback_requests import requested_generation, requested_rollbacks
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.lineage import fork_between, tokens_of
 from torchtitan_diloco.outer.rollback import Rollback, generation_of, is_discarded, rollbacks_of, rolled_back
 from torchtitan_diloco.outer.settings_in_effect import requests_of
-
-DISCARDED = milestones.DISCARDED
-"""Subfolder, beside the checkpoints, for those that a rollback or a lost fork has discarded. Only a full disk prunes it."""
+from torchtitan_diloco.store.folder import (
+    ANY_STEP,
+    DISCARDED,
+    MILESTONES,
+    UNFINISHED,
+    RunPaths,
+    StepPaths,
+    step_name,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +63,7 @@ class Snapshot:
 def read_snapshot(path: Path, step: int) -> Snapshot | None:
     """Read the outer state's description in a folder; None if there is none. ``step`` is the run progress."""
     try:
-        content = json.loads((path / DESCRIPTION).read_bytes())
+        content = json.loads(StepPaths(path).description.read_bytes())
         outer = content["outer"]
         rollbacks_of(outer)
         names = set(milestones.global_tensors(outer))
@@ -83,7 +80,7 @@ def read_snapshot(path: Path, step: int) -> Snapshot | None:
 def read_checkpoint(path: Path, step: int) -> Snapshot | None:
     """Like ``read_snapshot``, for a checkpoint of the island's own ``step``."""
     try:
-        own, run = json.loads((path / DESCRIPTION).read_bytes())["own"]["sync_every"]
+        own, run = json.loads(StepPaths(path).description.read_bytes())["own"]["sync_every"]
         return read_snapshot(path, step * run // own)
     except (OSError, ValueError, KeyError, TypeError, ArithmeticError):
         return None
@@ -111,10 +108,10 @@ def newest_request(run: Path) -> Snapshot | None:
     """Return the newest request in a run folder. Raises UserError if it is damaged."""
     if not (generation := requested_generation(run)):
         return None
-    path = run / FOLDER / str(generation)
+    path = RunPaths(run).rollbacks / str(generation)
     request = read_snapshot(path, 0)
     if request is None or generation_of(request.outer) != generation:
-        raise damaged_request(path, f"its {DESCRIPTION} cannot be read")
+        raise damaged_request(path, f"its {StepPaths.description} cannot be read")
     return Snapshot(path, request.rollbacks[-1].step, request.outer, request.files)
 
 
@@ -129,14 +126,14 @@ def write_request(run: Path, target: Snapshot, description: Mapping[str, Any]) -
 
     If another process has published that generation, its request stays. Raises OSError.
     """
-    path = run / FOLDER / str(generation_of(description))
+    path = RunPaths(run).rollbacks / str(generation_of(description))
     unfinished = path.with_name(f"{UNFINISHED}{token_hex(8)}")
     unfinished.mkdir(parents=True)
     try:
         for name in target.files:
             milestones.link_or_copy(target.path / name, unfinished / name)
         content = {"outer": description, "tensors": target.files}
-        write_whole(unfinished / DESCRIPTION, [json.dumps(content, indent=1).encode()])
+        write_whole(StepPaths(unfinished).description, [json.dumps(content, indent=1).encode()])
         try:
             unfinished.rename(path)
         except OSError:
@@ -158,7 +155,7 @@ def note_adopted(run: Path, found: Iterable[Snapshot]) -> None:
 def fallbacks(island: Path, folder: Path) -> list[Snapshot]:
     """List the checkpoints in ``folder`` and their milestones that an island could return to, the shortest history first."""
     known = KnownHistory.of(island, newest_state(folder))
-    found = [*milestone_snapshots(folder / milestones.FOLDER), *reversed(snapshots(folder))]
+    found = [*milestone_snapshots(folder / MILESTONES), *reversed(snapshots(folder))]
     usable = [one for one in found if not (known.has_lost(one.outer) or incomplete(one.path, one.files))]
     return sorted(usable, key=lambda one: tokens_of(one.outer))
 
@@ -180,9 +177,10 @@ def _move_aside(paths: Iterable[Path], generation: int) -> list[Path]:
 def discarded_checkpoints(folder: Path) -> list[Path]:
     """List the checkpoints that were moved aside in ``folder``, newest first."""
     found = []
-    for path in folder.glob(f"{DISCARDED}/*/step-*"):
-        if numbers := re.fullmatch(r"(\d+)/step-(\d+)(?:\.[0-9a-f]+)?", f"{path.parent.name}/{path.name}"):
-            found.append((int(numbers[1]), int(numbers[2]), path))
+    for path in folder.glob(f"{DISCARDED}/*/{ANY_STEP}"):
+        step = re.fullmatch(step_name(r"(\d+)(?:\.[0-9a-f]+)?"), path.name)
+        if step and path.parent.name.isdecimal():
+            found.append((int(path.parent.name), int(step[1]), path))
     return [path for *_, path in sorted(found, reverse=True)]
 
 
@@ -206,7 +204,7 @@ def request_for_load_step(run: Path, folder: Path, step: int) -> bool:
     Raises OSError or UserError.
     """
     found, request = snapshots(folder), newest_request(run)
-    if (target := next((one for one in found if one.path.name == f"step-{step}"), None)) is None:
+    if (target := next((one for one in found if one.path.name == step_name(step)), None)) is None:
         return False
     if (
         request
@@ -237,7 +235,7 @@ def discard_lost(folder: Path, before: Callable[[], None] = lambda: None) -> lis
     """
     if (newest := newest_state(folder)) is None:
         return []
-    found = [*snapshots(folder), *milestone_snapshots(folder / milestones.FOLDER)]
+    found = [*snapshots(folder), *milestone_snapshots(folder / MILESTONES)]
     lost = {
         one.path: fork_between(one.outer, newest) for one in found if KnownHistory(newest).has_lost(one.outer)
     }
@@ -258,7 +256,7 @@ def _discard(
     folder: Path, is_discarded: Callable[[Snapshot], bool], generation: int
 ) -> tuple[list[Path], list[Path]]:
     """Move aside the selected checkpoints and milestones, and return the new paths of each."""
-    kept = folder / milestones.FOLDER
+    kept = folder / MILESTONES
     moved_milestones = milestones.move_aside(
         one.path for one in milestone_snapshots(kept) if is_discarded(one)
     )

@@ -20,7 +20,6 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from torchtitan_diloco.checkpoint.commit_marker import (
-    UNFINISHED,
     CommitMarker,
     checkpoints,
     complete_checkpoints,
@@ -32,10 +31,11 @@ from torchtitan_diloco.checkpoint.commit_marker import (
 from torchtitan_diloco.checkpoint.island_milestones import IslandMilestones
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.outer import OuterParts, State
-from torchtitan_diloco.checkpoint.rollbacks import DISCARDED, discard_lost, discarded_checkpoints
+from torchtitan_diloco.checkpoint.rollbacks import discard_lost, discarded_checkpoints
 from torchtitan_diloco.errors import NO_ROOM, refused_by_disk, unwritable
 from torchtitan_diloco.paths import files_below
 from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.folder import DISCARDED, UNFINISHED
 
 logger = logging.getLogger(__name__)
 

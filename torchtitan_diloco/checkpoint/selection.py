@@ -8,9 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint.commit_marker import (
-    DELETED,
-    SEAL,
-    UNFINISHED,
     CommitMarker,
     Files,
     Found,
@@ -18,11 +15,11 @@ from torchtitan_diloco.checkpoint.commit_marker import (
     checkpoints,
     incomplete,
     publish,
-    step_of,
 )
 from torchtitan_diloco.checkpoint.saving import OF_RANK, Ranks
 from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.observe.reading import Event, latest_event
+from torchtitan_diloco.store.folder import ANY_STEP, DELETED, UNFINISHED, IslandPaths, StepPaths, step_of
 
 logger = logging.getLogger(__name__)
 
@@ -130,7 +127,7 @@ def require_none_before(folder: Path, island: Path | None, ranks: Ranks) -> None
     def is_save_or_rollback(event: Event) -> bool:  # a rollback may have discarded all earlier checkpoints
         return event["event"] == "checkpoint" or (event["event"] == "rewind" and "generation" in event)
 
-    latest = latest_event(island / "events.jsonl", is_save_or_rollback) if island is not None else None
+    latest = latest_event(IslandPaths(island).events, is_save_or_rollback) if island is not None else None
     step = int(latest["step"]) if latest and latest["event"] == "checkpoint" else 0
     if step := ranks.tell(step):
         raise Absent(
@@ -142,7 +139,7 @@ def require_none_before(folder: Path, island: Path | None, ranks: Ranks) -> None
 
 def is_purged(folder: Path) -> bool:
     """Return whether no file of any checkpoint is left. Without its parent, the folder may only be unmounted."""
-    return folder.parent.is_dir() and not any(path.is_file() for path in folder.glob("step-*/**/*"))
+    return folder.parent.is_dir() and not any(path.is_file() for path in folder.glob(f"{ANY_STEP}/**/*"))
 
 
 def _tidy(folder: Path, delete: Callable[[Path], None]) -> list[Found]:
@@ -150,7 +147,7 @@ def _tidy(folder: Path, delete: Callable[[Path], None]) -> list[Found]:
     with suppress(OSError):  # it may be read-only
         for path in folder.glob(f"{DELETED}*"):
             delete(path)
-        for path in folder.glob(f"{UNFINISHED}*/{SEAL}"):
+        for path in folder.glob(f"{UNFINISHED}*/{StepPaths.commit_marker}"):
             if replaced := publish(path.parent, folder / path.parent.name.removeprefix(UNFINISHED)):
                 delete(replaced)
     return checkpoints(folder)

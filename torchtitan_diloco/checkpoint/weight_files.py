@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING
-from torchtitan_diloco.checkpoint.milestones import FOLDER, is_milestone
+from torchtitan_diloco.checkpoint.milestones import is_milestone
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.errors import Absent, UserError, os_reason
+from torchtitan_diloco.store.folder import MILESTONES, step_folders, step_of
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
@@ -64,12 +65,11 @@ def require_checkpoint(folder: Path, in_hf: bool) -> None:
     if in_hf or is_titans:
         return
     problem = f"{SETTING}: {folder} is not a complete TorchTitan checkpoint"
-    steps = [path.parent for path in folder.glob("step-*/.metadata") if path.parent.name[5:].isdigit()]
-    steps = steps or [
-        p for p in (*folder.glob("step-*"), *folder.glob(f"{FOLDER}/step-*")) if is_milestone(p)
-    ]
+    saved = step_folders(folder)
+    steps = [path for path in saved if os.path.exists(path / ".metadata")]
+    steps = steps or [path for path in (*saved, *step_folders(folder / MILESTONES)) if is_milestone(path)]
     if steps:
-        latest = max(steps, key=lambda step: int(step.name[5:]))
+        latest = max(steps, key=step_of)
         raise UserError(f"{problem}; it holds checkpoints: give one of them, {latest} for instance")
     if has_safetensors:
         raise UserError(f"{problem}; it holds safetensors: set checkpoint.initial_load_in_hf = true")

@@ -22,12 +22,11 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.ranges import RANGES, broken_range
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.launcher.folder import CONFIG
 from torchtitan_diloco.net.amendments import CHOICES, Entry, RemoteAmendments, require_method, run_is_done
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.requests import ask, take_back
-from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.outer.amendment_requests import describe, new_request_id
 from torchtitan_diloco.outer.amendments import (
@@ -38,6 +37,7 @@ from torchtitan_diloco.outer.amendments import (
     TOKENS,
     WEIGHTS,
 )
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 LOOK_S = 0.5
 
@@ -120,7 +120,7 @@ def await_adoption(hub: RemoteAmendments, name: str) -> int:
 
 def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
     folder, changes = read(Path(options.run), overrides, options.weights, options.lr_scale)
-    islands = [path for path in sorted(folder.glob("island-*")) if read_state(path) is not None]
+    islands = [path for path in RunPaths(folder).island_folders().values() if read_state(path) is not None]
     if not islands and remote_gloo_run(options.run):
         raise UserError(
             f"{folder} holds no island of a run, and a Lighthouse takes no amendments; run amend at any one site, best "
@@ -133,7 +133,7 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
         )
     if all(map(_has_finished, islands)):
         raise UserError(f"{folder}: {run_is_done(changes)}")
-    tails = [EventTail(island / "events.jsonl", last=0) for island in islands]
+    tails = [EventTail(IslandPaths(island).events, last=0) for island in islands]
     name = new_request_id()
     try:
         for island in islands:  # any live island forwards the request
@@ -148,7 +148,7 @@ def read(
     run: Path, overrides: Sequence[str], weights: str | None, lr_scale: float | None = None
 ) -> tuple[Path, dict[str, Any]]:
     """Return the run folder and the requested changes. Raise UserError for a setting that cannot be amended."""
-    file = run / CONFIG if run.is_dir() else run
+    file = RunPaths(run).config if run.is_dir() else run
     if run.is_dir() and not file.exists():
         return run, _read_without_file(run, overrides, weights, lr_scale)
     resolved = load_config(file, overrides)
@@ -183,7 +183,7 @@ def _read_without_file(
         require_method(method, changes)
     if TOKENS in changes:  # only the file shows whether the run is a cooldown
         raise UserError(
-            f"{TOKENS}: {folder} has no {CONFIG} to check a budget against; give the run's TOML file"
+            f"{TOKENS}: {folder} has no {RunPaths.config} to check a budget against; give the run's TOML file"
         )
     return changes
 

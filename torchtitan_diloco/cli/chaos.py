@@ -24,6 +24,7 @@ from torchtitan_diloco.observe.goodput import Goodput, measure
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields
+from torchtitan_diloco.store.folder import RunPaths
 
 WITHOUT_END = 1_000_000
 """Effectively unlimited restarts, because islands are killed on purpose."""
@@ -101,14 +102,14 @@ def _report(
     if chaos.began is None or chaos.ended is None:
         console.print("the run ended before every island had committed a slot: nothing was measured")
         return 1
-    events = {i: list(EventTail(folder / f"island-{i}" / "events.jsonl").read()) for i in islands}
+    events = {i: list(EventTail(RunPaths(folder).island(i).events).read()) for i in islands}
     every = {i: for_island(config, i).island_sync_every for i in islands}
     semi_sync = config.semi_sync
     lost_steps = 0 if semi_sync.keeps_overlap else semi_sync.overlap
     found = measure(events, chaos.done, chaos.began, chaos.ended, semi_sync.fragments, every, lost_steps)
     found.problems += [f"ledger: {problem}" for problem in audit_run([folder]).problems]
     tokens = token_fields(*accounts_of(read_folders(folder)).values())
-    (folder / "chaos.json").write_text(
+    RunPaths(folder).chaos_report.write_text(
         json.dumps(found.to_json() | tokens | {"seed": plan.seed}, indent=1) + "\n"
     )
     _print(console, found, chaos, plan)

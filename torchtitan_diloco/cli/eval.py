@@ -15,6 +15,7 @@ from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.validation.held_out import overlap_warnings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.scores import Score, describe, scores, source_fields, with_perplexity
+from torchtitan_diloco.store.folder import RunPaths
 
 if TYPE_CHECKING:
     from torchtitan_diloco.export.checkpoints import Checkpoint
@@ -46,7 +47,9 @@ class Eval:
     """Use the mean of the last N milestones, up to --step. `auto` takes those in the latest third of the steps so far."""
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
-    config: Annotated[Path | None, shown("FILE", "RUN/config.toml, or the settings in the checkpoint")] = None
+    config: Annotated[
+        Path | None, shown("FILE", f"RUN/{RunPaths.config}, or the settings in the checkpoint")
+    ] = None
     """The TOML file that the run was started with. Only checkpoints from before 0.4.0 need one."""
     json: tyro.conf.FlagCreatePairsOff[bool] = False
     """Print the result as one JSON object."""

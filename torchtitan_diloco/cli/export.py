@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import tyro
 
-from torchtitan_diloco.checkpoint.commit_marker import SEAL
-from torchtitan_diloco.checkpoint.milestones import FOLDER, is_milestone
+from torchtitan_diloco.checkpoint.milestones import is_milestone
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, shown, shown_as_output
 from torchtitan_diloco.cli.sources import is_run_file, run_folders
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
+from torchtitan_diloco.store.folder import MILESTONES, RunPaths, StepPaths
 from torchtitan_diloco.units import size
 
 if TYPE_CHECKING:
@@ -59,7 +59,9 @@ class Export:
     """Use the mean of the last N milestones, up to --step. `auto` takes those in the latest third of the steps so far."""
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
-    config: Annotated[Path | None, shown("FILE", "RUN/config.toml, or the settings in the checkpoint")] = None
+    config: Annotated[
+        Path | None, shown("FILE", f"RUN/{RunPaths.config}, or the settings in the checkpoint")
+    ] = None
     """The TOML file that the run was started with. Only checkpoints from before 0.4.0 need one."""
 
 
@@ -72,8 +74,9 @@ def run_config(run: Path, file: Path | None) -> RunConfig:
 
 
 def _config_file(run: Path, file: Path | None, required: bool) -> Path:
-    inner = is_milestone(run) or (run / FOLDER).is_dir()  # a milestone or the hub's folder, below the run's
-    places = [place / "config.toml" for place in (run, *(run.resolve().parents[:4] if inner else ()))]
+    # A milestone or the hub's folder lies below the run's.
+    inner = is_milestone(run) or (run / MILESTONES).is_dir()
+    places = [RunPaths(place).config for place in (run, *(run.resolve().parents[:4] if inner else ()))]
     file = file or next(filter(Path.is_file, places), places[0])
     if not run.is_dir():
         raise UserError(f"RUN: there is no folder {run}")
@@ -88,7 +91,7 @@ def is_export(folder: Path) -> bool:
     """Return whether a folder holds weights in one of the `FORMATS`, and is not part of a run."""
     has_weights = any(folder.glob("model*.safetensors")) or (folder / ".metadata").is_file()
     return has_weights and not (
-        is_milestone(folder) or (folder / SEAL).exists() or any(folder.glob("island-*"))
+        is_milestone(folder) or StepPaths(folder).commit_marker.exists() or RunPaths(folder).island_folders()
     )
 
 
@@ -105,7 +108,7 @@ def select(
         raise UserError(f"--average: must be at least 1 or `auto`, not {average}")
     if is_run_file(run):
         run, given = run_folders(run, island)[0], run
-        if file is None and not (run / "config.toml").is_file():  # which also has the overrides
+        if file is None and not RunPaths(run).config.is_file():  # which also has the overrides
             file = given
     if is_export(run):
         raise UserError(

@@ -19,6 +19,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS
 from torchtitan_diloco.hub.setup.folder import CONFIG, HubFolder
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
+from torchtitan_diloco.store.folder import island_name
 
 PORT, MILESTONE_INTERVAL = 29520, 1000
 Folder = Annotated[Path, tyro.conf.Positional, shown("RUN")]
@@ -84,7 +85,8 @@ class Init:
         show_certificate(folder.create(self.name, self.host, self.port, self.islands, self.days, interval))
         kept = f"a milestone every {interval:,} steps" if interval else "no milestones"
         print(f"The hub keeps {kept}; see [milestones] in {CONFIG}. The islands' files do not change that.")
-        print(f"Copy the files in {folder.site(0).parent}/island-N to the site of island N, with `scp -p`.")
+        sites = folder.site(0).with_name(island_name("N"))
+        print(f"Copy the files in {sites} to the site of island N, with `scp -p`.")
         print(
             f"Start the hub with: cd {shlex.quote(str(self.folder))} && torchtitan-diloco hub serve {CONFIG}"
         )

@@ -11,7 +11,6 @@ from typing import Annotated
 
 from torchtitan_diloco.checkpoint.command_progress import forget_command
 from torchtitan_diloco.checkpoint.milestone_command import SETTING, following
-from torchtitan_diloco.checkpoint.milestones import FOLDER
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
 from torchtitan_diloco.cli.arguments import RunFile, shown
 from torchtitan_diloco.config.folders import hub_folder
@@ -30,6 +29,7 @@ from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.observe.logs import log_to_stderr
 from torchtitan_diloco.observe.tape import read_script
 from torchtitan_diloco.process import LAUNCHER_PID, quick_imports
+from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.user_command import require_program
 
 
@@ -132,7 +132,7 @@ def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartb
     if not hub.worker_secret:
         raise UserError("hub.worker_secret is empty: set it to the file with the secret shared with the hub")
     host, _, port = hub.bind.rpartition(":")
-    folder = str(hub_folder(config) / "parts")
+    folder = str(HubPaths(hub_folder(config)).parts)
     run_id = os.environ.get(RUN_ID, config.job.name)
     place = WorkerEndpoint(host.strip("[]"), int(port), run_id, folder, hub.tokens, hub.cert, hub.key)
     server = WorkerServer(place, read_secret(hub.worker_secret))
@@ -178,7 +178,7 @@ def serve(
     mirrors = Mirrors(config.hub, hub_folder(config))
     claim(hub_folder(config), run_id, config.job.name)
     if not (config.milestones.command or LAUNCHER_PID in os.environ):
-        forget_command(hub_folder(config) / FOLDER)
+        forget_command(HubPaths(hub_folder(config)).milestones)
     limits = config.hub.relay_quota_mb << 20, config.hub.relay_expiry_s
     server = HubServer(
         host.strip("[]"),

@@ -38,7 +38,6 @@ from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.net.reachability import host_and_port, needs_hub
 from torchtitan_diloco.observe.logs import log_to_stderr
-from torchtitan_diloco.observe.summary.stored import LIGHTHOUSE_ALERT
 from torchtitan_diloco.runtime import (
     ThreadFailure,
     describe_failure,
@@ -46,6 +45,7 @@ from torchtitan_diloco.runtime import (
     start_thread,
     watching_threads,
 )
+from torchtitan_diloco.store.folder import RunPaths
 
 if TYPE_CHECKING:
     from torchft.coordination import LighthouseServer
@@ -257,7 +257,7 @@ def serve(
 @contextmanager
 def _failures_shown(folder: Path) -> Iterator[None]:
     """Have `status` of the run's ``folder`` show a thread's failure, until the Lighthouse starts again."""
-    file = folder / LIGHTHOUSE_ALERT
+    file = RunPaths(folder).lighthouse_alert
 
     def show(failure: ThreadFailure) -> None:
         with suppress(OSError):  # the log has the failure too

@@ -14,12 +14,12 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.net.mark_keeper import FILE, MarkKeeper
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_status import marked_reports, marks_status
 from torchtitan_diloco.net.run_marks import marks_of_run, replica_ages
 from torchtitan_diloco.observe.summary.model import Run
-from torchtitan_diloco.observe.summary.stored import LIGHTHOUSE_ALERT
 from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.store.folder import RunPaths
 
 TIMEOUT_S = 5.0
 POLL_S = 300.0
@@ -38,9 +38,9 @@ def remote_gloo_run(run: str) -> RunConfig | None:
     config = config_of(run)
     if config is None or not commits_among_peers(config):
         return None
-    if not (_has_address(config) or os.path.exists(run_folder(config) / FILE)):
+    if not (_has_address(config) or os.path.exists(RunPaths(run_folder(config)).lighthouse_marks)):
         return None
-    has_islands = any(any(folder.glob("island-*")) for folder in run_folders(Path(run)))
+    has_islands = any(RunPaths(folder).island_folders() for folder in run_folders(Path(run)))
     return None if has_islands else config
 
 
@@ -82,7 +82,8 @@ def read_marks(config: RunConfig) -> tuple[dict[str, Any], Run]:
     stored = MarkKeeper(folder).load()
     if not stored and ages is None:
         raise UserError(
-            f"{folder} has neither an island's folder nor {FILE}, and no Lighthouse answers at lighthouse.address = "
+            f"{folder} has neither an island's folder nor {RunPaths.lighthouse_marks}, "
+            f"and no Lighthouse answers at lighthouse.address = "
             f"{config.lighthouse.address}; run `status` at a site that has trained, or on the Lighthouse's host"
         )
     oldest_first = sorted((ages or {}).items(), key=lambda item: -item[1])
@@ -92,7 +93,7 @@ def read_marks(config: RunConfig) -> tuple[dict[str, Any], Run]:
     run = Run(config.job.name, marked_reports(marks, status, ages, time.time()))
     run.set_limits(config.alerts)
     with suppress(OSError):
-        run.lighthouse_alert = (folder / LIGHTHOUSE_ALERT).read_text(errors="replace")
+        run.lighthouse_alert = RunPaths(folder).lighthouse_alert.read_text(errors="replace")
     judged = run_status(run)
     warnings = []
     if ages is None and _has_address(config) and not status["is_finished"]:

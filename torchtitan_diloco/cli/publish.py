@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from torchtitan_diloco.checkpoint.command_progress import Progress, progress_in
-from torchtitan_diloco.checkpoint.milestone_command import LOG, SETTING, Publisher, following
+from torchtitan_diloco.checkpoint.milestone_command import SETTING, Publisher, following
 from torchtitan_diloco.checkpoint.publishers import HubPublisher, IslandPublisher
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
 from torchtitan_diloco.config.folders import hub_folder, island_folder
@@ -14,6 +14,7 @@ from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expa
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
 from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.net.rollbacks import ask_lighthouse
+from torchtitan_diloco.store.folder import MilestonesPaths
 from torchtitan_diloco.user_command import require_program
 
 
@@ -62,7 +63,7 @@ def main(argv: Sequence[str]) -> int:
             f"FILE: {publisher.folder} has no milestone of the run's history; start `publish` in the run's working "
             "directory on the hub's host, or give the --island of this site"
         )
-    print(f"the output of {SETTING} goes to {publisher.folder / LOG}", flush=True)
+    print(f"the output of {SETTING} goes to {MilestonesPaths(publisher.folder).log}", flush=True)
     with following(config.milestones, publisher, by_hand=True) as finish:
         finish(lambda: stop.count)
     progress = progress_in(publisher.folder) or Progress()

@@ -20,6 +20,7 @@ from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.page import render
 from torchtitan_diloco.observe.views.tables import Column, Table, printable
 from torchtitan_diloco.observe.views.terminal import brief_grid, warning_lines, wide_console
+from torchtitan_diloco.store.folder import RunPaths
 
 POINTS = 4096
 HTML = (".html", ".htm")
@@ -114,7 +115,7 @@ def differing_settings(runs: dict[str, Run]) -> Table:
     columns = [Column("", "setting")]
     for source, run in runs.items():
         with suppress(UserError):
-            config = load_config(run_folders(Path(source))[0] / "config.toml", needs_plugins=False).config
+            config = load_config(RunPaths(run_folders(Path(source))[0]).config, needs_plugins=False).config
             columns.append(Column(source, run.name))
             for key, value in items(config):
                 if key.startswith(COMPARED):

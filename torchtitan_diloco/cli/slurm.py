@@ -27,8 +27,7 @@ from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
 from torchtitan_diloco.net.reachability import missing_rendezvous
 from torchtitan_diloco.observe.chain_record import record_chain
 from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
-from torchtitan_diloco.observe.rollback_requests import has_pending_request
-from torchtitan_diloco.observe.summary.stored import by_island
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
 from torchtitan_diloco.sites.network import broken_at, broken_transport, config_at, kind_at, sites_of
 from torchtitan_diloco.slurm import client, finding
@@ -36,10 +35,11 @@ from torchtitan_diloco.slurm.chain import Chain
 from torchtitan_diloco.slurm.gap_job import match_gap_job
 from torchtitan_diloco.slurm.job import GAP, Job
 from torchtitan_diloco.slurm.publish_trial import choose_publish_options
-from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, DRAINED
+from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
 from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice, min_nodes_problem
 from torchtitan_diloco.slurm.script import script_of, script_paths
 from torchtitan_diloco.slurm.stopping import stop_island
+from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths, RunPaths, island_name
 
 DRAIN = "USR2"
 """Signal that makes a batch script save, exit and block the island's later jobs."""
@@ -240,7 +240,7 @@ def why_finished(config: RunConfig, folder: Path) -> str:
         return ""
     island = f"island {config.island.id} of {config.job.name}"
     if tokens := with_cooldown(config).training.tokens:
-        budget = latest_event(folder / "events.jsonl", lambda event: event["event"] == "budget")
+        budget = latest_event(IslandPaths(folder).events, lambda event: event["event"] == "budget")
         spent = int(budget["tokens"]) if budget else 0
         if spent >= tokens:
             return (
@@ -276,9 +276,9 @@ def start(job: Job, script: str, gap_script: str, options: Submit) -> None:
         running = sum(each.is_running for each in jobs)
         if pending or running:  # a record without jobs means a cancellation
             record_chain(chain.folder, pending=pending, running=running, limits=job.config.alerts)
-        match_gap_job(job, gap_script, chain.folder / "logs", say, warn)
+        match_gap_job(job, gap_script, IslandPaths(chain.folder).logs, say, warn)
         if runs_at_island(job.config):
-            choose_publish_options(job, chain.folder / "logs", warn)
+            choose_publish_options(job, IslandPaths(chain.folder).logs, warn)
 
 
 def of_run(command: Status | Drain | Cancel) -> None:
@@ -290,7 +290,7 @@ def of_run(command: Status | Drain | Cancel) -> None:
             f"RUN: {command.run} has islands in both {here} and {others[0]}; give one of these folders"
         )
     places = (here, Path("outputs") / command.run)
-    folder = next((place for place in places if any(place.glob("island-*"))), places[0])
+    folder = next((place for place in places if RunPaths(place).island_folders()), places[0])
     jobs = islands_of(folder, command.island)
     submitted_in = finding.other_folders(here, given, command.island) if given.is_file() else []
     elsewhere = [each / here for each in submitted_in]
@@ -320,14 +320,14 @@ def of_run(command: Status | Drain | Cancel) -> None:
 def islands_of(run: Path, chosen: int | None) -> dict[int, list[client.Queued]]:
     """Return the jobs of each island that has a job or a folder, on the clusters of the ``chosen`` island or of all."""
     jobs = finding.jobs_near(run, chosen)
-    return {island: [] for island, _ in by_island(run)} | finding.by_island(run, jobs)
+    return {island: [] for island in RunPaths(run).island_folders()} | finding.by_island(run, jobs)
 
 
 def of_island(
     command: Status | Drain | Cancel, run: Path, island: int, jobs: Sequence[client.Queued]
 ) -> None:
     """Show, drain or cancel the jobs of one island."""
-    folder = run / f"island-{island}"
+    folder = run / island_name(island)
     if isinstance(command, Status):
         show(island, folder, jobs)
         return
@@ -351,14 +351,14 @@ def stop(folder: Path, jobs: Sequence[client.Queued] = ()) -> None:
     Each of the running ``jobs`` also gets a file of its own, which stays when `submit` removes the stop file.
     """
     try:
-        (folder / "stop").write_text(DRAIN_REASON)
-        (folder / "logs").mkdir(exist_ok=True)
+        IslandPaths(folder).stop.write_text(DRAIN_REASON)
+        IslandPaths(folder).logs.mkdir(exist_ok=True)
         for job in jobs:
-            (folder / "logs" / f"{job.number}.{DRAINED}").touch()
+            LogPaths(IslandPaths(folder).logs).job_file(job.number, JobFile.DRAINED).touch()
     except FileNotFoundError:
         warn(f"{folder} is not here: a job that has only just started may miss this; see `slurm status`")
     except OSError as error:
-        warn(str(unwritable(folder / "stop", error)))
+        warn(str(unwritable(IslandPaths(folder).stop, error)))
 
 
 def show(island: int, folder: Path, jobs: Sequence[client.Queued]) -> None:
@@ -371,7 +371,7 @@ def show(island: int, folder: Path, jobs: Sequence[client.Queued]) -> None:
         trains = state.state != "running" or any(job.state != "PENDING" for job in jobs)
         said = f"{state.state}, " if trains else "no running `slurm submit` job, last seen at "
         said += f"step {current_step(folder)}"
-    stopped = folder / "stop"
+    stopped = IslandPaths(folder).stop
     why = stopped.read_text().strip() if stopped.exists() else state.reason if state else ""
     print(f"island {island}: {said}" + (f" ({why})" if why else ""))
     for job in jobs:

@@ -13,6 +13,7 @@ from torchtitan_diloco.cli.arguments import (
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import RunFolder, combine
 from torchtitan_diloco.observe.summary.model import POINTS, Run
+from torchtitan_diloco.store.folder import RunPaths
 
 if TYPE_CHECKING:
     from torchtitan_diloco.config.resolved import Resolved
@@ -56,7 +57,7 @@ class SourceOptions:
 
         loaded = load_config(run, needs_plugins=False)
         is_hub = loaded.config.transport.urls and os.path.isfile(loaded.config.hub.tokens)
-        if not is_hub or any(run_folder(loaded.config).glob("island-*")):
+        if not is_hub or RunPaths(run_folder(loaded.config)).island_folders():
             return ""
         return self.find_hub(loaded)
 
@@ -122,8 +123,11 @@ def run_folders(run: Path, island: int | None = None) -> list[Path]:
 
     config = load_config(run, needs_plugins=False).config
     views = [config, *island_configs(config)]
-    pattern = f"island-{'*' if island is None else island}"
-    found = {folder.resolve(): folder for folder in map(run_folder, views) if any(folder.glob(pattern))}
+    found = {}
+    for folder in map(run_folder, views):
+        islands = RunPaths(folder).island_folders()
+        if islands and (island is None or island in islands):
+            found[folder.resolve()] = folder
     if not found:
         require_expanded(config, [DUMP_FOLDER])
     return list(found.values()) or [run_folder(config)]

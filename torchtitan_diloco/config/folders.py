@@ -3,9 +3,7 @@
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
-
-LAUNCH_RECORD = "run.json"
-"""The file by which `run` recognizes a run folder of its own."""
+from torchtitan_diloco.store.folder import RunPaths
 
 
 def run_folder(config: RunConfig) -> Path:
@@ -15,9 +13,9 @@ def run_folder(config: RunConfig) -> Path:
 
 def island_folder(config: RunConfig) -> Path:
     """This island's folder in the run folder; TorchTitan's dump folder."""
-    return run_folder(config) / f"island-{config.island.id}"
+    return RunPaths(run_folder(config)).island(config.island.id).path
 
 
 def hub_folder(config: RunConfig) -> Path:
     """The folder of the hub's durable state."""
-    return Path(config.hub.dir) if config.hub.dir else run_folder(config) / "syncer"
+    return Path(config.hub.dir) if config.hub.dir else RunPaths(run_folder(config)).hub

@@ -10,10 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.folders import LAUNCH_RECORD, hub_folder, island_folder, run_folder
+from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name
 from torchtitan_diloco.store.hub_terms import stored_terms
 from torchtitan_diloco.store.migrations.defaults import defaults_of
 
@@ -64,20 +65,18 @@ def at_site(config: RunConfig, folder: Path) -> Values:
 def _island_folders(own: Path) -> Iterator[Path]:
     yield own
     with suppress(*_UNREADABLE):
-        if own.name.startswith("island-"):
-            yield from sorted(set(own.parent.glob("island-*")) - {own})
+        yield from (other for other in RunPaths.of_island(own).island_folders().values() if other != own)
 
 
 def _in_folder(config: RunConfig, folder: Path) -> Values:
     """Return the defaults in a checkpoint or a milestone; none if it comes from no run, as a Hugging Face model."""
-    from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, SEAL
     from torchtitan_diloco.checkpoint.model_record import ModelRecord
 
     with suppress(*_UNREADABLE):
         record = ModelRecord.read(folder, {}, "checkpoint.folder", tokenizer=False)
-        has_outer = (folder / DESCRIPTION).exists()
-        if record or has_outer or (folder / SEAL).exists():
-            outer = json.loads((folder / DESCRIPTION).read_bytes()) if has_outer else {}
+        has_outer = StepPaths(folder).description.exists()
+        if record or has_outer or StepPaths(folder).commit_marker.exists():
+            outer = json.loads(StepPaths(folder).description.read_bytes()) if has_outer else {}
             return defaults_of(
                 record.settings if record else {}, {}, outer=outer, has_hub=config.hub_holds_model
             )
@@ -95,7 +94,7 @@ def _at_hub(config: RunConfig) -> Values:
 
 def _launched_id(config: RunConfig) -> str | None:
     with suppress(*_UNREADABLE):
-        return str(json.loads((run_folder(config) / LAUNCH_RECORD).read_bytes())["run_id"])
+        return str(json.loads(RunPaths(run_folder(config)).launch_record.read_bytes())["run_id"])
     return None
 
 
@@ -103,7 +102,7 @@ def _of_replayed_run(config: RunConfig) -> Values:
     if not config.semi_sync.decoupled.replay:
         return {}
     run = Path(config.semi_sync.decoupled.replay)
-    return at_site(config, run / "island-0") or dict(stored_terms(run / "syncer").get("defaults", {}))
+    return at_site(config, run / island_name(0)) or dict(stored_terms(RunPaths(run).hub).get("defaults", {}))
 
 
 def _of_origin(config: RunConfig) -> Values:

@@ -13,16 +13,9 @@ from safetensors import SafetensorError, safe_open
 from torch.distributed.checkpoint.api import CheckpointException
 
 from torchtitan_diloco.checkpoint import commit_marker
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.dcp_metadata import accept_newer_metadata
 from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
-from torchtitan_diloco.checkpoint.milestones import (
-    FOLDER,
-    Milestone,
-    is_milestone,
-    milestones,
-    read_milestone,
-)
+from torchtitan_diloco.checkpoint.milestones import Milestone, is_milestone, milestones, read_milestone
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
 from torchtitan_diloco.checkpoint.rollbacks import newest_state
@@ -30,17 +23,18 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.storage.ownership import STATE, owner_of
+from torchtitan_diloco.hub.storage.ownership import owner_of
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.net.rollbacks import ask_lighthouse
 from torchtitan_diloco.observe.reading import latest_event, read_state
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
-from torchtitan_diloco.observe.summary.stored import island_folders, load_hub_state
+from torchtitan_diloco.observe.summary.stored import load_hub_state
 from torchtitan_diloco.outer.compared import FROZEN
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.lineage import tokens_of
 from torchtitan_diloco.outer.rollback import generation_of, is_discarded, rollbacks_of
+from torchtitan_diloco.store.folder import MILESTONES, HubPaths, IslandPaths, RunPaths, StepPaths, island_name
 
 AT_ONCE = 1 << 24
 """Values that are read at once."""
@@ -150,7 +144,7 @@ def _caveat(chosen: Checkpoint, run: Path, config: RunConfig, island: int | None
         _is_past(folder, chosen.outer["outer"]) for folder in _hub_folders(run, config)
     ):
         return "the hub has merged later work, which the islands' latest checkpoints may hold"
-    state = read_state(run / f"island-{chosen.island}")
+    state = None if chosen.island is None else read_state(run / island_name(chosen.island))
     if state is None:
         return ""
     if state.state == "done":
@@ -162,7 +156,7 @@ def _caveat(chosen: Checkpoint, run: Path, config: RunConfig, island: int | None
 def _is_past(hub: Path, outer: Mapping[str, Any]) -> bool:
     """Whether a hub's folder shows commits after the state ``outer``. A backup has only the hub's reports."""
     with suppress(OSError, ValueError, KeyError, TypeError):
-        saved = json.loads((hub / STATE).read_bytes())["state"]
+        saved = json.loads(HubPaths(hub).state.read_bytes())["state"]
         if (generation_of(saved), tokens_of(saved)) > (generation_of(outer), tokens_of(outer)):
             return True
     reported = load_hub_state(hub, 0.0)
@@ -229,7 +223,7 @@ def stored_states(
             one if _unless_lost([one], known) else replace(one, caveat=LOST) for one in own_checkpoints[:1]
         ]
         found += _unless_lost(own_checkpoints[1:], known)
-        kept += _unless_lost([_of_milestone(number, one) for one in milestones(place / FOLDER)], known)
+        kept += _unless_lost([_of_milestone(number, one) for one in milestones(place / MILESTONES)], known)
     # An island that has yet to follow a rollback still has the discarded history in place.
     states = [one.outer["outer"] for one in (*found, *kept) if one.anchors]
     rollbacks = [*requested_rollbacks(run), *(each for state in states for each in rollbacks_of(state))]
@@ -257,7 +251,7 @@ def _complete_checkpoints(folder: Path, island: int | None) -> list[Checkpoint]:
 
 
 def _island_folders(run: Path, config: RunConfig, island: int | None, required: bool) -> dict[int, Path]:
-    folders = island_folders(run)
+    folders = RunPaths(run).island_folders()
     if not folders and required:
         raise UserError(
             f"RUN: {run} holds no islands; give the folder of a run, <job.dump_folder>/<job.name>"
@@ -274,7 +268,7 @@ def _island_folders(run: Path, config: RunConfig, island: int | None, required: 
 
 def _saved_in(island: Path) -> Path | None:
     """Return the folder of the last checkpoint in an island's event log, for a run whose configuration is not at hand."""
-    saved = latest_event(island / "events.jsonl", lambda event: event["event"] == "checkpoint")
+    saved = latest_event(IslandPaths(island).events, lambda event: event["event"] == "checkpoint")
     if not (saved and saved.get("path")):
         return None
     folder = Path(saved["path"]).parent
@@ -285,14 +279,14 @@ def _saved_in(island: Path) -> Path | None:
 
 def _hub_folders(run: Path, config: RunConfig) -> list[Path]:
     """List the places where the hub's folder may be. ``run`` may be that folder itself."""
-    return [run, run / "syncer", *(_own_hub_dirs(run, config) if config.hub.dir else [])]
+    return [run, RunPaths(run).hub, *(_own_hub_dirs(run, config) if config.hub.dir else [])]
 
 
 def _own_hub_dirs(run: Path, config: RunConfig) -> list[Path]:
     """Return hub.dir or, if a later run has taken that over, the subfolder to which this run's state was moved."""
     folder = Path(config.hub.dir)
     try:
-        run_id = json.loads((run / "run.json").read_bytes())["run_id"]
+        run_id = json.loads(RunPaths(run).launch_record.read_bytes())["run_id"]
         owner = owner_of(folder)
     except (OSError, ValueError, KeyError, TypeError):  # only `run` gives a run an id
         return [folder]
@@ -304,7 +298,7 @@ def _own_hub_dirs(run: Path, config: RunConfig) -> list[Path]:
 
 def _hub_milestones(run: Path, config: RunConfig) -> list[Checkpoint]:
     places = _hub_folders(run, config)
-    found = next(filter(None, (milestones(place / FOLDER) for place in places)), [])
+    found = next(filter(None, (milestones(place / MILESTONES) for place in places)), [])
     return [_of_milestone(None, one) for one in found]
 
 
@@ -342,12 +336,12 @@ def _listed(numbers: Any) -> str:
 
 def _outer(folder: Path) -> dict[str, Any]:
     try:
-        return dict(json.loads((folder / DESCRIPTION).read_text()))
+        return dict(json.loads(StepPaths(folder).description.read_text()))
     except FileNotFoundError:
         return {}
     except ValueError as error:
         raise UserError(
-            f"RUN: {folder}/outer.json is damaged ({error}); give another --step or --island"
+            f"RUN: {StepPaths(folder).description} is damaged ({error}); give another --step or --island"
         ) from error
 
 

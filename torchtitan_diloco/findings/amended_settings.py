@@ -14,7 +14,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.observe.reading import read_state
-from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.amendments import AMENDABLE, LR_SCALE, TOKENS, WEIGHTS, Amendment
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.settings_in_effect import (

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, read_marker
+from torchtitan_diloco.checkpoint.commit_marker import read_marker
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.weight_files import Unchecked
 from torchtitan_diloco.config.hf_config import chosen_rope
@@ -19,6 +19,7 @@ from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.model import blank_model
 from torchtitan_diloco.outer.amendments import LR_SCALE
 from torchtitan_diloco.outer.identity import identity_in
+from torchtitan_diloco.store.folder import StepPaths
 
 LARGE_JUMP = 3.0
 """A first learning rate above this many times the origin's last one gets a note."""
@@ -115,7 +116,7 @@ def rate_jump(config: RunConfig, point: BranchPoint, keeps_step: bool) -> Iterat
 
 def _saved_step(point: BranchPoint) -> int:
     stored = point.stored
-    return read_marker(stored.folder).step if (stored.folder / SEAL).exists() else 0
+    return read_marker(stored.folder).step if StepPaths(stored.folder).commit_marker.exists() else 0
 
 
 def _position(settings: Mapping[str, Any], step: int, tokens: int | None, budget: int | None = None) -> float:

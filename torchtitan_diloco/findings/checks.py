@@ -8,7 +8,7 @@ from dataclasses import replace
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.milestone_command import SETTING
 from torchtitan_diloco.checkpoint.publishers import runs_at_island
-from torchtitan_diloco.config.folders import LAUNCH_RECORD, hub_folder, island_folder, run_folder
+from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island, island_configs
 from torchtitan_diloco.config.resolved import Resolved
@@ -34,7 +34,7 @@ from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.hf_export import export_findings, is_worth_importing
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.findings.warm_start import warm_start_findings
-from torchtitan_diloco.net.reachability import ADDRESS_FILE, NO_SPOOL_FOLDER, moved_address, no_spool_folder
+from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, moved_address, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.outer.defaults import Source
 from torchtitan_diloco.planning.batches import estimated_shares, share_warnings
@@ -43,6 +43,7 @@ from torchtitan_diloco.planning.length import estimated_clock_warnings
 from torchtitan_diloco.planning.model_size import approximate_shape, parameter_count
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.network import broken_transport, sites_of
+from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.user_command import require_program
 
 
@@ -86,11 +87,11 @@ def stored_run(run: Subject) -> Iterator[str]:
     """Compare each island's settings with its checkpoint and the hub's state. `run` compares its own folders."""
     config = run.config
     folder = run_folder(config)
-    if not is_queued(config) and os.path.exists(folder / LAUNCH_RECORD):
+    if not is_queued(config) and os.path.exists(RunPaths(folder).launch_record):
         return
     if (moved := moved_address(config)) not in ("", config.lighthouse.address):
         yield Finding(
-            f"lighthouse.address: has no effect, because {folder / ADDRESS_FILE} names {moved}",
+            f"lighthouse.address: has no effect, because {RunPaths(folder).lighthouse_address} names {moved}",
             "remove that file, or write its address into the run's file",
         )
     # Most runs that are checked have not begun, and the comparison imports NumPy and an HTTP client.

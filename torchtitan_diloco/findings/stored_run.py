@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_checkpoint
 from torchtitan_diloco.checkpoint.rollbacks import newest_request, read_snapshot
@@ -45,7 +44,6 @@ from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.findings.amended_settings import Amended
 from torchtitan_diloco.findings.hub_defaults import can_ask
 from torchtitan_diloco.findings.model import blank_model
-from torchtitan_diloco.hub.storage.ownership import REQUESTS
 from torchtitan_diloco.island.resume_rules import (
     LoopLayout,
     require_same_corpora,
@@ -58,11 +56,12 @@ from torchtitan_diloco.net.mark_queries import requests_at
 from torchtitan_diloco.net.run_marks import marks_of_run
 from torchtitan_diloco.net.run_terms import fetch_terms
 from torchtitan_diloco.observe.requests import asked
-from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.amendments import TOKENS, Amendment, amended, differences
 from torchtitan_diloco.outer.compared import MANIFEST
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.leases import ELASTIC
+from torchtitan_diloco.store.folder import HubPaths, StepPaths
 from torchtitan_diloco.store.hub_terms import stored_manifest
 
 COUNT = "semi_sync.num_islands"
@@ -167,7 +166,7 @@ def _amended(
         adopted = agreed_in(hub["state"])
         entries = hub.get("requests", ())
         with suppress(OSError):  # the hub's folder is on this machine
-            entries = json.loads((hub_folder(config) / REQUESTS).read_bytes())
+            entries = json.loads(HubPaths(hub_folder(config)).amendments.read_bytes())
         pending |= {each["id"]: each["changes"] for each in entries if each["status"] == "pending"}
     elif checkpoint and (snapshot := read_snapshot(checkpoint, 0)):
         adopted = agreed_in(snapshot.outer)
@@ -293,8 +292,8 @@ def _checkpoint_findings(
     theirs = _shared_settings(before)
     mine = _shared_settings(config)
     has_loop = config.semi_sync.traits.shared_anchor and before.semi_sync.traits.shared_anchor
-    has_loop = has_loop and (folder / DESCRIPTION).exists()
-    description = json.loads((folder / DESCRIPTION).read_bytes()) if has_loop else {}
+    has_loop = has_loop and StepPaths(folder).description.exists()
+    description = json.loads(StepPaths(folder).description.read_bytes()) if has_loop else {}
     amendments = agreed_in(description["outer"]) if "outer" in description else ()
     if CORPORA in record.settings and "dataloader" not in config.checkpoint.exclude_from_loading:
         yield from _data_findings(config, before, record.settings, corpora)

@@ -9,8 +9,8 @@ from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.net.alert_push import AlertPush
 from torchtitan_diloco.observe.summary.model import Run
-from torchtitan_diloco.observe.summary.stored import REPORTS
 from torchtitan_diloco.observe.views.alerts import Alert
+from torchtitan_diloco.store.folder import HubPaths
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ class HubAlerts:
     """Follows the run that ``read`` returns."""
 
     def __init__(self, config: AlertsConfig, name: str, folder: Path | None, read: Callable[[], Run]) -> None:
-        self._push, self._read = AlertPush(config, name, folder and folder / REPORTS / "alerts.json"), read
+        self._push, self._read = AlertPush(config, name, folder and HubPaths(folder).alerts), read
         self._has_failed = False
 
     async def follow(self) -> None:

@@ -11,7 +11,6 @@ from pathlib import Path
 from cryptography import x509
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.command_progress import failure_in
 from torchtitan_diloco.checkpoint.disk_space import little_space
 from torchtitan_diloco.checkpoint.milestone_command import ALERT
@@ -20,6 +19,7 @@ from torchtitan_diloco.hub.core.run import REMEMBERED, HubRun
 from torchtitan_diloco.hub.spool_mirrors import failing_mirrors
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
 from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
+from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.units import duration
 
 logger = logging.getLogger(__name__)
@@ -100,7 +100,7 @@ class HubHealth:
             "site_behind": self._backlog.slow_sites if self._backlog else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),
-            ALERT: self._folder and failure_in(self._folder / milestones.FOLDER),
+            ALERT: self._folder and failure_in(HubPaths(self._folder).milestones),
         }
         alerts = {kind: PREFIX + text for kind, text in found.items() if text}
         for kind in alerts.keys() - self._alerts.keys():
@@ -143,7 +143,7 @@ class HubHealth:
         if self._folder is None:
             return ""
         # Workers with disks of their own hold the tensors.
-        needed = state_bytes if (self._folder / "parts").is_dir() else 0
+        needed = state_bytes if HubPaths(self._folder).parts.is_dir() else 0
         return little_space(self._folder, shutil.disk_usage(self._folder).free, needed, "hub.dir")
 
     def _certificate(self) -> str:

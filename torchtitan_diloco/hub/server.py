@@ -32,6 +32,7 @@ from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.tls import check_certificate
 from torchtitan_diloco.runtime import end_training, start_thread, watching_threads
+from torchtitan_diloco.store.folder import HubPaths
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +73,7 @@ class HubServer:
         self._pool: WorkerPool | None = None
         parts: TensorFiles | None = None
         if pool is not None and (pool.count or pool.urls):
-            at = WorkerEndpoint(host, port, run_id, str((folder or Path()) / "parts"), tokens, cert, key)
+            at = WorkerEndpoint(host, port, run_id, str(HubPaths(folder or Path()).parts), tokens, cert, key)
             self._pool = WorkerPool(start_pool(pool, at))
             parts = RemoteTensorFiles(self._pool)
         try:
@@ -80,7 +81,7 @@ class HubServer:
             if self._pool is not None:
                 self._pool.begin(self.store.epoch)
             # A replaying island may lag by any number of slots, and must apply each one.
-            log = ResultLog(folder and folder / "results", log_size if script is None else float("inf"))
+            log = ResultLog(folder and HubPaths(folder).results, log_size if script is None else float("inf"))
             hub = self._hub = Hub(timeouts, self.store, ActiveClock(), self._pool, log, script, disk)
         except BaseException:
             if self._pool is not None:

@@ -16,6 +16,7 @@ from torchtitan_diloco.config.schema.diloco import HubConfig, MirrorConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.runtime import report_only, start_thread
 from torchtitan_diloco.standalone import mirror
+from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.units import duration
 
 logger = logging.getLogger(__name__)
@@ -31,7 +32,7 @@ def spool_of(entry: MirrorConfig, hub_folder: Path) -> Path:
         return Path(entry.dir)
     remote = entry.remote.rstrip("/")
     label = re.sub(r"[^A-Za-z0-9]+", "-", remote)[-60:].strip("-")
-    return hub_folder / "spools" / f"{label}-{hashlib.sha256(remote.encode()).hexdigest()[:8]}"
+    return HubPaths(hub_folder).spools / f"{label}-{hashlib.sha256(remote.encode()).hexdigest()[:8]}"
 
 
 def uses_rclone(hub: HubConfig) -> bool:

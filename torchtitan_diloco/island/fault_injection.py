@@ -8,13 +8,13 @@ from pathlib import Path
 import torch
 from torch.distributed.tensor import DTensor
 
-from torchtitan_diloco.observe.injection import INJECT
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 class StepInjector:
     """Paces one rank's inner steps and injects faults.
 
-    ``pace_s`` is the minimum step time. ``folder`` is polled for ``INJECT``; None disables injection.
+    ``pace_s`` is the minimum step time. ``folder`` is polled for `IslandPaths.inject`; None disables injection.
     """
 
     def __init__(self, pace_s: float, folder: Path | None) -> None:
@@ -22,9 +22,9 @@ class StepInjector:
 
     def after_step(self, began: float, parameters: Iterable[torch.Tensor]) -> None:
         """Apply pacing and faults after a step that started at ``began`` (``time.monotonic``)."""
-        if self._folder is not None and (self._folder / INJECT).exists():
+        if self._folder is not None and IslandPaths(self._folder).inject.exists():
             with suppress(OSError):  # it does not matter how many ranks apply the fault
-                (self._folder / INJECT).unlink()
+                IslandPaths(self._folder).inject.unlink()
             poison(parameters)
         if (rest := began + self._pace_s - time.monotonic()) > 0:
             time.sleep(rest)

@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from torchtitan_diloco.checkpoint import commit_marker
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.outer import State
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
+from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.titan.tensors import canonical_layout
 
 MARK = "without_frozen"
@@ -57,7 +57,7 @@ def were_exchanged(checkpoints: Path) -> bool:
     """Whether the island's newest outer state includes frozen parameters, so that its run must keep exchanging them."""
     for checkpoint in commit_marker.checkpoints(checkpoints):
         try:
-            return MARK not in json.loads((checkpoint.path / DESCRIPTION).read_text())
+            return MARK not in json.loads(StepPaths(checkpoint.path).description.read_text())
         except (OSError, ValueError):  # loading reports damage
             continue
     return False

@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import TOKENIZER, describe_changes
+from torchtitan_diloco.checkpoint.model_record import describe_changes
 from torchtitan_diloco.data.reading.streams import Source, check_streams
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.identity import Identity, changed
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
+from torchtitan_diloco.store.folder import StepPaths
 
 
 def require_same_model(trained: Identity, now: Identity, folder: Path) -> None:
@@ -28,9 +29,9 @@ def require_same_model(trained: Identity, now: Identity, folder: Path) -> None:
 
 def how_to_restore(names: Collection[str], folder: Path) -> str:
     """Return the remedy for a change of these names of a model's identity."""
-    if any(name.startswith("tokenizer.") for name in names) and (folder / TOKENIZER).is_dir():
+    if any(name.startswith("tokenizer.") for name in names) and StepPaths(folder).tokenizer.is_dir():
         settings = "" if all(name.startswith("tokenizer.") for name in names) else "the settings, and "
-        return f"Restore {settings}model.hf_assets_path from the copy in {folder / TOKENIZER}"
+        return f"Restore {settings}model.hf_assets_path from the copy in {StepPaths(folder).tokenizer}"
     return "Restore the earlier values"
 
 

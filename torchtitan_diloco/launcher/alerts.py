@@ -8,12 +8,12 @@ from queue import SimpleQueue
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.folder import ALERTS
 from torchtitan_diloco.launcher.supervisor import Island, Phase
 from torchtitan_diloco.net.alert_push import AlertPush
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.alerts import Alert
 from torchtitan_diloco.observe.views.states import is_finished
+from torchtitan_diloco.store.folder import RunPaths
 
 CHECK_S = 2.0
 START_S = 300.0
@@ -28,7 +28,7 @@ class LocalAlerts:
     ) -> None:
         self._run, self._islands, self._tell = RunFolder(folder), islands, tell
         self._warnings: SimpleQueue[str] = SimpleQueue()
-        self._push = AlertPush(config.alerts, config.job.name, folder / ALERTS, self._warnings.put)
+        self._push = AlertPush(config.alerts, config.job.name, RunPaths(folder).alerts, self._warnings.put)
         self._began = self._checked = time.monotonic()
         self._has_started = self._has_finished = False
 

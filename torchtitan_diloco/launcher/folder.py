@@ -17,21 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.config.folders import LAUNCH_RECORD
 from torchtitan_diloco.durable import lock_file, write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.net.torchft_support import torchft_version
 from torchtitan_diloco.observe.reading import read_island, read_state, run_events
-from torchtitan_diloco.observe.summary.stored import island_folders
+from torchtitan_diloco.store.folder import ANY_STEP, RunPaths
 
 logger = logging.getLogger(__name__)
 
-LOCK = ".lock"
-CONFIG = "config.toml"
-RUN = LAUNCH_RECORD
-ALERTS = "alerts.json"
-SERVER_LOGS = ("lighthouse.log", "hub.log")
-HUB_STATE = "syncer"
 
 # Minimum disk space for the metadata, logs and events of a run's first minutes.
 _PROBE_BYTES = 1 << 20
@@ -82,6 +75,7 @@ class RunFolder:
             UserError: The folder is not writable, or another `run` holds the lock.
         """
         self.path = path
+        self._paths = RunPaths(path)
         self._now = now
         self._made: list[Path] = []
         self._lock = -1
@@ -98,7 +92,7 @@ class RunFolder:
 
     def is_empty(self) -> bool:
         """Whether it holds nothing but the lock."""
-        return all(entry.name == LOCK for entry in self.path.iterdir())
+        return all(entry.name == RunPaths.lock for entry in self.path.iterdir())
 
     def earlier(self) -> PreviousRun | None:
         """Return the previous run, if any. A run that has trained but lost its run.json resumes under a new id.
@@ -109,16 +103,16 @@ class RunFolder:
         states: dict[int, str] = {}
         amended: set[str] = set()
         begun, budgets = False, []
-        for number, island in island_folders(self.path).items():
+        for number, island in self._paths.island_folders().items():
             state = read_state(island)
             states[number] = state.state if state else ""
             figures = read_island(island)
-            begun |= any(island.rglob("*step-*")) or figures.step > 0  # incomplete checkpoints count too
+            begun |= any(island.rglob(f"*{ANY_STEP}")) or figures.step > 0  # incomplete checkpoints count too
             amended |= figures.amended
             budgets += [figures.budget[::-1]] if figures.budget else []
-        config, budget = self.path / CONFIG, max(budgets)[1] if budgets else None
+        config, budget = self._paths.config, max(budgets)[1] if budgets else None
         try:
-            run = json.loads((self.path / RUN).read_text(encoding="utf-8"))
+            run = json.loads(self._paths.launch_record.read_text(encoding="utf-8"))
             data = DataIdentity(manifests=list(run["digests"]["data"]), tokenizer=run["digests"]["tokenizer"])
             run_id, created = str(run["run_id"]), str(run["created"])
             if begun or config.is_file():
@@ -133,7 +127,8 @@ class RunFolder:
                 str(uuid.uuid4()), utc(self._now()), config, None, states, begun, frozenset(amended), budget
             )
         raise UserError(
-            f"{self.path} (job.dump_folder/job.name) holds islands but no readable {RUN} and {CONFIG}; "
+            f"{self.path} (job.dump_folder/job.name) holds islands but no readable "
+            f"{RunPaths.launch_record} and {RunPaths.config}; "
             "give --fresh to move it aside, or another job.name"
         )
 
@@ -147,7 +142,7 @@ class RunFolder:
             aside = self.path.with_name(f"{self.path.name}.{stamp}-{count}")
         try:
             self.path.rename(aside)
-            (aside / LOCK).unlink()
+            RunPaths(aside).lock.unlink()
             os.close(self._lock)
             self._make(self.path)
             self._acquire()
@@ -157,20 +152,22 @@ class RunFolder:
 
     def clear(self) -> None:
         """Remove the files of a run that never trained. Raise UserError on an I/O error."""
+        run = self._paths
         try:
-            for entry in self.path.iterdir():
-                if entry.name in (CONFIG, RUN, ALERTS, *SERVER_LOGS):
-                    entry.unlink()
-                elif entry.name.startswith("island-") or entry.name == HUB_STATE:
-                    shutil.rmtree(entry)
+            logs = (run.server_log("hub"), run.server_log("lighthouse"))
+            for file in (run.config, run.launch_record, run.alerts, *logs):
+                file.unlink(missing_ok=True)
+            for folder in (*run.island_folders().values(), run.hub):
+                if folder.exists():
+                    shutil.rmtree(folder)
         except OSError as error:
             raise unwritable(self.path, error) from None
 
     def write(self, config_text: str, run: dict[str, Any]) -> None:
         """Write config.toml and run.json, each atomically. Raise UserError on an I/O error."""
         try:
-            write_whole(self.path / CONFIG, [config_text.encode()])
-            write_whole(self.path / RUN, [f"{json.dumps(run, indent=2)}\n".encode()])
+            write_whole(self._paths.config, [config_text.encode()])
+            write_whole(self._paths.launch_record, [f"{json.dumps(run, indent=2)}\n".encode()])
         except OSError as error:
             self.abandon()
             raise unwritable(self.path, error) from None
@@ -182,7 +179,11 @@ class RunFolder:
         Commands such as `export` read these files, so they must not describe settings that the islands have refused.
         """
         began = self._now()
-        files = {path: path.read_bytes() for path in (self.path / CONFIG, self.path / RUN) if path.is_file()}
+        files = {
+            path: path.read_bytes()
+            for path in (self._paths.config, self._paths.launch_record)
+            if path.is_file()
+        }
         try:
             yield
         except UserError:
@@ -195,7 +196,7 @@ class RunFolder:
     def abandon(self) -> None:
         """Abort before launch: remove the files and folders this object created, then unlock."""
         if self._made:
-            for name in (CONFIG, RUN, LOCK):
+            for name in (RunPaths.config, RunPaths.launch_record, RunPaths.lock):
                 (self.path / name).unlink(missing_ok=True)
             for folder in reversed(self._made):
                 try:
@@ -216,7 +217,7 @@ class RunFolder:
             self._made.append(folder)
 
     def _acquire(self) -> None:
-        path = self.path / LOCK
+        path = self._paths.lock
         while True:
             lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:

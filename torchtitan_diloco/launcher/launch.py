@@ -13,9 +13,8 @@ import tomli_w
 from rich.console import Console
 
 from torchtitan_diloco import findings
-from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.command_progress import failure_in, forget_command
-from torchtitan_diloco.checkpoint.milestone_command import LOG, SETTING, following
+from torchtitan_diloco.checkpoint.milestone_command import SETTING, following
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import Resolved, load_again, to_toml
@@ -45,7 +44,7 @@ from torchtitan_diloco.launcher.command import (
 )
 from torchtitan_diloco.launcher.devices import Gpus, describe, divide, visible_gpus
 from torchtitan_diloco.launcher.display import AlertFeed, View, make_console, print_closing, say
-from torchtitan_diloco.launcher.folder import CONFIG, DataIdentity, RunFolder, run_record
+from torchtitan_diloco.launcher.folder import DataIdentity, RunFolder, run_record
 from torchtitan_diloco.launcher.processes import Child, own_children, sweep
 from torchtitan_diloco.launcher.rendezvous import rendezvous_of
 from torchtitan_diloco.launcher.resume import Decision, Plan, decide, require_same_data
@@ -55,12 +54,21 @@ from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, 
 from torchtitan_diloco.net.account_tokens import fall_back_to
 from torchtitan_diloco.net.alert_receivers import WEBHOOK, receivers_of
 from torchtitan_diloco.observe.reading import anchor_agreement
-from torchtitan_diloco.observe.rollback_requests import has_pending_request, requested_rollbacks
+from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.slots import own_steps
 from torchtitan_diloco.process import adopt_orphans
+from torchtitan_diloco.store.folder import (
+    HubPaths,
+    IslandPaths,
+    LogPaths,
+    MilestonesPaths,
+    RunPaths,
+    island_name,
+)
 from torchtitan_diloco.user_command import require_program
 
 DEVICE_DEFAULTS = ("training.mixed_precision_param", "compile.enable")
@@ -99,7 +107,7 @@ class Request:
             return findings.check(replace(self.resolved, config=self.config), purpose)
         origins = dict.fromkeys(keys(), DEFAULT)
         return findings.check(
-            Resolved(self.config, origins, Path(CONFIG), [*notes(self.config, origins)]), purpose
+            Resolved(self.config, origins, Path(RunPaths.config), [*notes(self.config, origins)]), purpose
         )
 
 
@@ -306,7 +314,7 @@ def _supervise(
             ranks=island.ranks,
             incarnation=island.incarnation,
             run_id=run_id,
-            config_file=folder / CONFIG,
+            config_file=RunPaths(folder).config,
             meeting=(f"--{meeting.setting}", own, *token) if meeting is not None else (),
             together=server is not None,
         )
@@ -319,17 +327,17 @@ def _supervise(
         return Child(
             edges.command(incarnation),
             environment=environment,
-            log=island.folder / "logs" / f"{island.incarnation}.log",
+            log=LogPaths(IslandPaths(island.folder).logs).output(island.incarnation),
             mark=(INCARNATION, island.incarnation),
         )
 
-    islands = [_island(config, i, ranks, folder / f"island-{i}") for i, ranks in request.ranks.items()]
+    islands = [_island(config, i, ranks, folder / island_name(i)) for i, ranks in request.ranks.items()]
     header = (
         f"run folder {folder} | {f'{meeting.name} {address}' if meeting is not None else 'no Lighthouse'}"
     )
     # The hub stops with the islands, so this process runs the hub's milestones.command.
     has_milestones = server is not None and config.hub_holds_model and config.milestones.command
-    place = hub_folder(config) / milestones.FOLDER
+    place = HubPaths(hub_folder(config)).milestones
     if server is not None and not config.milestones.command:
         forget_command(place)
     publisher = HubPublisher(hub_folder(config), lambda: edges.stop.count)
@@ -374,7 +382,7 @@ def _supervise(
             if pushed is not None:
                 pushed.close()
         if finish is not None and not edges.stop.count:
-            view.tell(f"waiting for milestones.command, whose output is in {place / LOG}")
+            view.tell(f"waiting for milestones.command, whose output is in {MilestonesPaths(place).log}")
             finish(lambda: edges.stop.count)
             if failure := failure_in(place):
                 view.tell(failure)

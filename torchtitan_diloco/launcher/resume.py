@@ -12,9 +12,10 @@ from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.folder import CONFIG, RUN, DataIdentity, PreviousRun, RunFolder
-from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.launcher.folder import DataIdentity, PreviousRun, RunFolder
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.amendments import differences
+from torchtitan_diloco.store.folder import RunPaths, island_name
 
 
 class Plan(Enum):
@@ -59,15 +60,16 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool, unstored: Colle
         return Decision(
             Plan.REPLACE, f"{folder.path} holds a run that ended before its first inner step", earlier
         )
-    lost = "" if earlier.data else f"; {RUN} cannot be read, so its training data cannot be verified"
+    unverified = f"; {RunPaths.launch_record} cannot be read, so its training data cannot be verified"
+    lost = "" if earlier.data else unverified
     try:
         before = load_config(earlier.config_file, needs_plugins=False).config
     except UserError:  # corrupt file; the islands still compare their shared settings
-        before, lost = config, f"{lost}; {CONFIG} cannot be read, so the current settings apply"
+        before, lost = config, f"{lost}; {RunPaths.config} cannot be read, so the current settings apply"
     # Judge completion by the previous island count.
     islands, now = before.semi_sync.num_islands, config.semi_sync.num_islands
     unfinished = earlier.unfinished(islands)
-    requested = any(has_pending_request(folder.path / f"island-{i}") for i in range(islands))
+    requested = any(has_pending_request(folder.path / island_name(i)) for i in range(islands))
     goes_back = config.checkpoint.load_step >= 0 or requested
     spent, tokens = earlier.budget or before.training.tokens, config.training.tokens
     if spent and (cooldown := config.training.cooldown_tokens) and before.training.cooldown_tokens:

@@ -3,8 +3,7 @@
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken, incomplete
+from torchtitan_diloco.checkpoint.commit_marker import broken, incomplete
 from torchtitan_diloco.checkpoint.lost_histories import KnownHistory
 from torchtitan_diloco.checkpoint.rollbacks import (
     Snapshot,
@@ -23,18 +22,17 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.data.auditing.history import surviving
 from torchtitan_diloco.data.auditing.leased import committed_positions
-from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
+from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.launcher.folder import CONFIG, HUB_STATE
 from torchtitan_diloco.net.rollbacks import CANNOT_SKIP, History, RollbackRequest, Target, ask_lighthouse
 from torchtitan_diloco.observe.requests import withdraw_undone
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.folder import read_folders
-from torchtitan_diloco.observe.summary.stored import island_folders
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import Rollback, rollbacks_of, rolled_back, since, to_json, unsupported
 from torchtitan_diloco.runtime import time
+from torchtitan_diloco.store.folder import ANY_STEP, MILESTONES, IslandPaths, RunPaths, StepPaths
 
 
 class LocalRollback:
@@ -42,15 +40,15 @@ class LocalRollback:
 
     def __init__(self, run: Path) -> None:
         """``run`` is the folder or the run's TOML file."""
-        file = run / CONFIG if run.is_dir() else run
+        file = RunPaths(run).config if run.is_dir() else run
         config = (
             load_config(file, needs_plugins=False).config if file.exists() or run.suffix == ".toml" else None
         )
-        self._run, self._hub = run, run / HUB_STATE
+        self._run, self._hub = run, RunPaths(run).hub
         if config is not None and not run.is_dir():
             require_expanded(config, [DUMP_FOLDER])
             self._run, self._hub = run_folder(config), hub_folder(config)
-        self._islands = island_folders(self._run)
+        self._islands = RunPaths(self._run).island_folders()
         if not self._islands:
             raise UserError(
                 f"RUN: {self._run} holds no island of a run; give <job.dump_folder>/<job.name>, the run's TOML file or "
@@ -88,7 +86,7 @@ class LocalRollback:
         }
         found = [(one, "checkpoint", owner) for owner, folder in owners.items() for one in snapshots(folder)]
         for owner, folder in (owners | {"the hub": self._hub}).items():
-            found += [(one, "milestone", owner) for one in milestone_snapshots(folder / milestones.FOLDER)]
+            found += [(one, "milestone", owner) for one in milestone_snapshots(folder / MILESTONES)]
         for one, kind, owner in found:
             if not known.get(owner, KnownHistory()).has_lost(one.outer):
                 yield one, f"{kind} of {owner}"
@@ -135,7 +133,7 @@ class LocalRollback:
         yield from (run_positions(one.outer) for one, _ in self._surviving())
         if self._request is not None and self._request.rollbacks == self._rollbacks:
             yield run_positions(self._request.outer)
-        for path in (folder / LEDGER for folder in self._islands.values() if (folder / LEDGER).exists()):
+        for path in RunPaths(self._run).island_files(IslandPaths.ledger).values():
             try:
                 entries = read_ledger(path)[0]
             except OSError as error:
@@ -145,7 +143,8 @@ class LocalRollback:
 
 def _checkpoint_folder(island: Path, number: int, config: RunConfig | None) -> Path:
     if config is None:
-        return next((seal.parents[1] for seal in island.glob(f"*/step-*/{SEAL}")), island / "checkpoint")
+        markers = island.glob(f"*/{ANY_STEP}/{StepPaths.commit_marker}")
+        return next((marker.parents[1] for marker in markers), IslandPaths(island).checkpoint)
     own = for_island(config, number) if config.islands else config
     require_expanded(own, ["checkpoint.folder"])
     return island / own.checkpoint.folder

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from torchtitan_diloco.address import split_address
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
-from torchtitan_diloco.launcher.folder import CONFIG
 from torchtitan_diloco.launcher.processes import Child
 from torchtitan_diloco.net.reachability import host_and_port, why_unreachable
 from torchtitan_diloco.process import LAUNCHER_PID
+from torchtitan_diloco.store.folder import RunPaths
 
 START_WAIT_S = 60.0
 STOP_WAIT_S = 20.0
@@ -64,7 +64,7 @@ def hub(folder: Path) -> Kind:
     without_mirrors = ["--hub.mirrors", "[]"]  # they would delete the real hub's replies at the sites
     return Kind(
         "hub",
-        ["hub", "serve", str(folder / CONFIG), *local, *without_alerts, *without_mirrors],
+        ["hub", "serve", str(RunPaths(folder).config), *local, *without_alerts, *without_mirrors],
         "--hub.bind",
         "transport.urls",
         True,
@@ -157,7 +157,7 @@ class LocalServer:
                 *(self._kind.bind, f"127.0.0.1:{self._port}", "--port-file", str(self._port_file)),
             ],
             environment=environment,
-            log=self._folder / f"{self._kind.name.lower()}.log",
+            log=RunPaths(self._folder).server_log(self._kind.name),
             mark=mark,
         )
 

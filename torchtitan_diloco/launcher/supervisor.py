@@ -24,6 +24,7 @@ from torchtitan_diloco.observe.reading import (
     IslandState,
     read_state,
 )
+from torchtitan_diloco.store.folder import IslandPaths
 
 TICK_S = 0.1
 FIRST_RESTART_DELAY_S = 1.0
@@ -89,7 +90,7 @@ class Island:
     tail: EventTail = field(init=False)
 
     def __post_init__(self) -> None:
-        self.tail = EventTail(self.folder / "events.jsonl")
+        self.tail = EventTail(IslandPaths(self.folder).events)
         # Events of earlier incarnations do not count as new progress.
         self.figures.add(self.tail.read())
         self.figures.troubles.clear()
@@ -97,7 +98,7 @@ class Island:
     @property
     def saved(self) -> int | None:
         """Step of its newest checkpoint."""
-        return last_checkpoint(self.checkpoints or self.folder / "checkpoint")
+        return last_checkpoint(self.checkpoints or IslandPaths(self.folder).checkpoint)
 
     @property
     def lost(self) -> bool:

@@ -15,6 +15,7 @@ from torchtitan_diloco.config.schema.run import TransportConfig
 from torchtitan_diloco.errors import Finding, UserError, WrongToken
 from torchtitan_diloco.net.account_tokens import GUIDE, READ_ONLY, account_token
 from torchtitan_diloco.net.tls import client_context
+from torchtitan_diloco.store.folder import island_name
 
 logger = logging.getLogger(__name__)
 
@@ -22,7 +23,7 @@ OPERATOR, READER = "operator", "reader"
 OWNER = "the account"
 """The name of the account's token, which has every role."""
 SHORTEST = 16
-_NAME = re.compile(rf"island-(0|[1-9][0-9]*)|{OPERATOR}|{READER}")
+_NAME = re.compile("|".join([island_name("(0|[1-9][0-9]*)"), OPERATOR, READER]))
 _TOKEN = re.compile(rf"[\x21-\x7e]{{{SHORTEST},}}")
 _MAKE = "make one with `openssl rand -hex 32`"
 _LIMIT = 1 << 20  # bytes
@@ -51,7 +52,7 @@ def read_token_table(path: str) -> dict[str, str]:
         where = re.search(r"at (line \d+)|at end", str(error))
         raise UserError(
             f"hub.tokens: {path} is not valid TOML ({where[0] if where else 'malformed'}); write lines such as "
-            'island-0 = "TOKEN"'
+            f'{island_name(0)} = "TOKEN"'
         ) from None
     _check(path, entries)
     return entries
@@ -62,7 +63,8 @@ def _check(path: str, entries: Mapping[str, Any]) -> None:
     for name, token in entries.items():
         if not _NAME.fullmatch(name):
             raise UserError(
-                f"hub.tokens: {path} names {name!r}; names are island-0, island-1 and so on, {OPERATOR} and {READER}"
+                f"hub.tokens: {path} names {name!r}; names are {island_name(0)}, {island_name(1)} and so on, "
+                f"{OPERATOR} and {READER}"
             )
         if not isinstance(token, str) or not _TOKEN.fullmatch(token):
             raise UserError(f"hub.tokens: {path}: {name} needs {_rule()}; {_MAKE}")
@@ -70,7 +72,7 @@ def _check(path: str, entries: Mapping[str, Any]) -> None:
             raise UserError(f"hub.tokens: {path}: {name} has a duplicate token; {_MAKE}")
         found.add(token)
     if not found:
-        raise UserError(f'hub.tokens: {path} has no entries; write lines such as island-0 = "TOKEN"')
+        raise UserError(f'hub.tokens: {path} has no entries; write lines such as {island_name(0)} = "TOKEN"')
 
 
 def read_token(path: str, setting: str = "transport.token_file") -> str:

@@ -10,6 +10,7 @@ import httpx
 from torchtitan_diloco.net.account_tokens import how_to_copy
 from torchtitan_diloco.net.auth_tokens import TokenFile, digest, proof_of
 from torchtitan_diloco.net.run_key import matches
+from torchtitan_diloco.store.folder import island_name
 
 ROUTE = "/proof"
 CHALLENGE = "x-diloco-challenge"
@@ -26,7 +27,7 @@ def server_proof(key: bytes, challenge: str) -> str:
 
 def token_remedy(token_file: str, island: int) -> str:
     """Say what to do about a token that the hub refuses. ``token_file`` is the island's transport.token_file."""
-    issued = f"give transport.token_file with the token that hub.tokens has for island-{island}"
+    issued = f"give transport.token_file with the token that hub.tokens has for {island_name(island)}"
     if token_file:
         return issued
     copy = how_to_copy("the hub's machine")

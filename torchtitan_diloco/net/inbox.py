@@ -15,7 +15,6 @@ from torchtitan_diloco.outer.schema import convert
 
 PHASES = ("joining", "ready", "training", "done", "left", "failed")
 OVERHEAD = 1024  # bytes charged per message, so that the quota also limits empty ones
-PROGRESS_FILE = "gossip.json"  # in the hub's folder
 UNORDERED = -1
 """Turn of messages outside the sequence of mixes."""
 

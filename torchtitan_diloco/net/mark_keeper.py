@@ -12,10 +12,10 @@ from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import os_reason
 from torchtitan_diloco.net.http_client import direct_client
 from torchtitan_diloco.net.run_marks import TIMEOUT_S, parse, spell
+from torchtitan_diloco.store.folder import RunPaths
 
 logger = logging.getLogger(__name__)
 
-FILE = "lighthouse.marks"
 KEEP_EVERY_S = 2.0
 BYTES_PER_S = 100_000
 """The most of the status page that is read on average. The page only grows, by about 90 kB a day for each island."""
@@ -27,7 +27,7 @@ class MarkKeeper:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._path = folder / FILE
+        self._path = RunPaths(folder).lighthouse_marks
         self._kept: list[str] = []
         self._is_written = True
         self._has_warned = False

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_diloco.net.run_marks import Mark
-from torchtitan_diloco.observe.run_news import News
+from torchtitan_diloco.observe.rollback_requests import News
 from torchtitan_diloco.outer.budget import Budgets
 from torchtitan_diloco.outer.rollback import Rollback, is_undone, since, united, unpack
 

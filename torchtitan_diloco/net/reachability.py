@@ -12,6 +12,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import Finding, Unanswered, UserError, os_reason
 from torchtitan_diloco.process import LAUNCHER_PID
+from torchtitan_diloco.store.folder import RunPaths
 
 WAIT_S = 30.0
 """How long an island waits for a Lighthouse that was started with it, or is being started again."""
@@ -22,8 +23,6 @@ NO_SPOOL_FOLDER = Finding(
 )
 TRY_S = 3.0
 RETRY_S = 0.5
-ADDRESS_FILE = "lighthouse.address"
-"""File in the run's folder that replaces the setting. A queued job has its own copy of the settings, but reads this."""
 
 
 def host_and_port(address: str) -> tuple[str, int] | None:
@@ -77,13 +76,13 @@ def missing_rendezvous(config: RunConfig) -> Finding | None:
 
 
 def moved_address(config: RunConfig) -> str:
-    """Return the address in the run's ``ADDRESS_FILE``, or "" if there is none. `run` chooses the Lighthouse itself.
+    """Return the address in the run's ``lighthouse.address``, or "" if there is none. `run` chooses the Lighthouse itself.
 
     Raises Unanswered for an unusable file, so that a typo in it cancels no job.
     """
     if not needs_lighthouse(config) or LAUNCHER_PID in os.environ:
         return ""
-    file = run_folder(config) / ADDRESS_FILE
+    file = RunPaths(run_folder(config)).lighthouse_address
     try:
         address = file.read_text("utf-8-sig", errors="replace").strip()
     except (FileNotFoundError, NotADirectoryError, UnicodeEncodeError):  # other checks report such a path
@@ -114,7 +113,9 @@ def await_lighthouse(
         return
     address = config.lighthouse.address
     source = (
-        str(run_folder(config) / ADDRESS_FILE) if address == moved_address(config) else "lighthouse.address"
+        str(RunPaths(run_folder(config)).lighthouse_address)
+        if address == moved_address(config)
+        else "lighthouse.address"
     )
     limit_s = min(WAIT_S, config.lighthouse.patience_s)
     deadline, reported = now() + limit_s, False

@@ -17,7 +17,7 @@ from torchtitan_diloco.net.mark_queries import with_news
 from torchtitan_diloco.net.reachability import moved_address, needs_lighthouse
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.net.run_marks import marks_of_run, replica_ids
-from torchtitan_diloco.observe.run_news import read_news, store_news
+from torchtitan_diloco.observe.rollback_requests import read_news, store_news
 from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.lineage import tokens_of
 from torchtitan_diloco.outer.origin import UNKNOWN, origin_of

@@ -20,6 +20,7 @@ from pathlib import Path
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.observe.reading import Event, EventTail
 from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.store.folder import IslandPaths
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +67,7 @@ class Callbacks:
 
     def __init__(self, names: Sequence[str], folder: Path) -> None:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        log = folder.absolute() / "events.jsonl"
+        log = IslandPaths(folder.absolute()).events
         for name in dict.fromkeys(names):
             try:
                 offset = log.stat().st_size if log.exists() else 0

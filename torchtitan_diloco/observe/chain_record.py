@@ -10,8 +10,7 @@ import msgspec
 from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S, AlertsConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.observe.reading import latest_event
-
-FILE = "chain.json"
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 class ChainRecord(msgspec.Struct, frozen=True):
@@ -44,7 +43,7 @@ def record_chain(
     stopped: Sequence[int] = (),
 ) -> None:
     """Store the numbers of an island's jobs in its ``folder``. Without any, the operator has cancelled them."""
-    log = folder / "events.jsonl"
+    log = IslandPaths(folder).events
     limits = limits or AlertsConfig()
     with suppress(OSError):  # the record only informs `status`
         log_bytes = log.stat().st_size if log.exists() else 0
@@ -58,13 +57,13 @@ def record_chain(
             limits.startup_s,
             tuple(stopped),
         )
-        write_whole(folder / FILE, [msgspec.json.encode(record)])
+        write_whole(IslandPaths(folder).chain, [msgspec.json.encode(record)])
 
 
 def read_chain(folder: Path) -> ChainRecord:
     """Return the island's record, or one that applies to no incarnation."""
     try:
-        return msgspec.json.decode((folder / FILE).read_bytes(), type=ChainRecord)
+        return msgspec.json.decode(IslandPaths(folder).chain.read_bytes(), type=ChainRecord)
     except (OSError, ValueError):
         return ChainRecord()
 
@@ -76,7 +75,7 @@ def is_chain_stopped(folder: Path, incarnation: str | None = None) -> bool:
     """
     with suppress(OSError):
         record = read_chain(folder)
-        if (folder / "stop").exists():
+        if IslandPaths(folder).stop.exists():
             return True
         if record.incarnation is not None and not (record.pending or record.running):
             latest = _incarnation(folder) if incarnation is None else incarnation
@@ -85,5 +84,5 @@ def is_chain_stopped(folder: Path, incarnation: str | None = None) -> bool:
 
 
 def _incarnation(folder: Path) -> str:
-    start = latest_event(folder / "events.jsonl", lambda event: event["event"] == "start")
+    start = latest_event(IslandPaths(folder).events, lambda event: event["event"] == "start")
     return str(start.get("incarnation", "")) if start else ""

@@ -11,6 +11,7 @@ from typing import Any, Final
 from torchtitan_diloco.durable import Lines, write_whole
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.runtime import time
+from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.store.migrations import events as migrations
 
 logger = logging.getLogger(__name__)
@@ -75,7 +76,7 @@ class Trace:
         self._warned, self._writing = False, Lock()
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
-            self._file = Lines(folder / "events.jsonl")
+            self._file = Lines(IslandPaths(folder).events)
             self.unwritten = self._file.unwritten
 
     def event(self, event: str, **fields: Any) -> None:
@@ -128,7 +129,7 @@ class Trace:
             self._state = state or self._state
             if self._state is None or self.folder is None:
                 return
-            path = self.folder / "state.json"
+            path = IslandPaths(self.folder).state
             try:
                 write_json(path, self._state)
             except OSError as error:

@@ -14,6 +14,7 @@ import msgspec
 from torchtitan_diloco.observe.events import describe_wait
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.builder import SURVIVABLE, SummaryBuilder
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 Event = dict[str, Any]
 
@@ -110,8 +111,8 @@ def latest_event(path: Path, matches: Callable[[Event], bool]) -> Event | None:
 
 def run_events(run: Path) -> Iterator[dict[str, Any]]:
     """Yield the events in a run folder, one island after another."""
-    for log in run.glob("island-*/events.jsonl"):
-        yield from EventTail(log).read()
+    for folder in RunPaths(run).island_folders().values():
+        yield from EventTail(IslandPaths(folder).events).read()
 
 
 def complete_length(lines: bytes) -> int:
@@ -163,7 +164,7 @@ SHORT_JOB = "short job"
 def read_state(island_folder: str | Path) -> IslandState | None:
     """The island's `state.json`, or None where there is none or it is not readable as one."""
     try:
-        raw = _json_object((Path(island_folder) / "state.json").read_bytes())
+        raw = _json_object(IslandPaths(island_folder).state.read_bytes())
     except FileNotFoundError:
         return None
     if raw is None or not isinstance(raw.get("state"), str) or not _has_numbers(raw):
@@ -433,14 +434,14 @@ def anchor_agreement(figures: Mapping[int, IslandFigures]) -> Agreement:
 def read_island(island_folder: str | Path) -> IslandFigures:
     """Summarize all events of an island."""
     figures = IslandFigures()
-    figures.add(EventTail(Path(island_folder) / "events.jsonl").read())
+    figures.add(EventTail(IslandPaths(island_folder).events).read())
     return figures
 
 
 def current_step(island_folder: str | Path) -> int:
     """Return `IslandFigures.current_step`, which the latest events decide, from the end of the log if they are there."""
     figures = IslandFigures()
-    figures.add(EventTail(Path(island_folder) / "events.jsonl", _BLOCK).read())
+    figures.add(EventTail(IslandPaths(island_folder).events, _BLOCK).read())
     return figures.current_step or read_island(island_folder).current_step
 
 

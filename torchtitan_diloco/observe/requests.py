@@ -17,17 +17,16 @@ from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.budget import Budgets, budgets_of
 from torchtitan_diloco.outer.rollback import Rollback, is_undone
 from torchtitan_diloco.outer.settings_in_effect import Request, still_wanted, without_overruled
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 logger = logging.getLogger(__name__)
-
-FILE = "amendments.jsonl"
 
 
 def ask(island_folder: Path, name: str, changes: dict[str, Any]) -> None:
     """Durably append a request with the unique id ``name``. Raises OSError."""
-    with Lines(island_folder / FILE) as file:
+    with Lines(IslandPaths(island_folder).amendments) as file:
         file.write(json.dumps({"id": name, "changes": changes}) + "\n")
-    sync(island_folder / FILE)
+    sync(IslandPaths(island_folder).amendments)
 
 
 def ask_again(
@@ -59,13 +58,13 @@ def ask_again(
             try:
                 ask(island_folder, name, wanted)
             except OSError as error:
-                logger.warning("%s", unwritable(island_folder / FILE, error))
+                logger.warning("%s", unwritable(IslandPaths(island_folder).amendments, error))
     note_offered(island_folder.parent, requests.keys(), generation)
 
 
 def note_offered(run_folder: Path, names: Collection[str], generation: int) -> None:
     """Record that a history of ``generation`` may have adopted some requests, for all islands in ``run_folder``."""
-    for file in run_folder.glob(f"island-*/{FILE}") if names else ():
+    for file in RunPaths(run_folder).island_files(IslandPaths.amendments).values() if names else ():
         offered = _offers(file.parent)
         news = [name for name in asked(file.parent) if name in names and offered.get(name, -1) < generation]
         try:
@@ -88,7 +87,7 @@ def withdraw_undone(
         for name in sorted(undone):
             take_back(island_folder.parent, name)
     except OSError as error:
-        logger.warning("%s", unwritable(island_folder / FILE, error))
+        logger.warning("%s", unwritable(IslandPaths(island_folder).amendments, error))
     return undone
 
 
@@ -104,12 +103,12 @@ def _withdraw_overruled(island_folder: Path, adopted: set[str], histories: Seque
             else:
                 take_back(island_folder.parent, name)
         except OSError as error:
-            logger.warning("%s", unwritable(island_folder / FILE, error))
+            logger.warning("%s", unwritable(IslandPaths(island_folder).amendments, error))
 
 
 def take_back(run_folder: Path, name: str) -> None:
     """Permanently withdraw a request from all islands in ``run_folder``. Raises OSError."""
-    for file in run_folder.glob(f"island-*/{FILE}"):
+    for file in RunPaths(run_folder).island_files(IslandPaths.amendments).values():
         with Lines(file) as lines:
             lines.write(json.dumps({"id": name, "taken_back": True}) + "\n")
 
@@ -137,7 +136,8 @@ def _offers(island_folder: Path) -> dict[str, int]:
 def _lines(island_folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each line with its id. Truncated lines are skipped."""
     try:
-        lines = (island_folder / FILE).read_text(encoding="utf-8", errors="replace").splitlines()
+        file = IslandPaths(island_folder).amendments
+        lines = file.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:  # missing file or transient error
         return
     for line in lines:

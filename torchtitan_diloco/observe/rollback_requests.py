@@ -1,28 +1,57 @@
-"""Read the rollbacks that are requested in a run folder. ``checkpoint.rollbacks`` writes them."""
+"""The rollbacks that an island has to follow: those requested in its run folder, and those heard of at the Lighthouse.
+
+``checkpoint.rollbacks`` writes the requests.
+"""
 
 import json
+import logging
 import os
-import re
 from contextlib import suppress
 from pathlib import Path
 
-from torchtitan_diloco.observe.run_news import read_news
-from torchtitan_diloco.observe.summary.island_log import IslandLog
+import msgspec
+
+from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.outer.rollback import Rollback, rollbacks_of, since, united
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths, StepPaths
 
-FOLDER = "rollbacks"
-DESCRIPTION = "outer.json"
+logger = logging.getLogger(__name__)
 
 
-def run_folder_of(island: Path) -> Path:
-    """Return the folder whose requests an island follows. A dump folder of another name may lie beside other runs."""
-    return island.parent if re.fullmatch(r"island-\d+", island.name) else island
+class News(msgspec.Struct, frozen=True):
+    """What an island has heard of a history that it does not hold. Commands and later jobs read it.
+
+    Attributes:
+        rollbacks: The ``Rollback.brief`` of each rollback that the island had yet to follow, oldest first.
+        has_missed_end: Whether the run has ended at another site, with a later model than this island's.
+    """
+
+    rollbacks: tuple[Rollback, ...] = ()
+    has_missed_end: bool = False
+
+
+def read_news(island_folder: Path | None) -> News:
+    if island_folder is not None:
+        with suppress(OSError, ValueError):
+            return msgspec.json.decode(IslandPaths(island_folder).heard.read_bytes(), type=News)
+    return News()
+
+
+def store_news(island_folder: Path | None, news: News) -> None:
+    """Replace the file. A failure is only logged, since the Lighthouse tells the next job again."""
+    if island_folder is None or news == read_news(island_folder):
+        return
+    try:
+        write_whole(IslandPaths(island_folder).heard, [msgspec.json.encode(news)])
+    except OSError as error:
+        logger.warning("%s", unwritable(IslandPaths(island_folder).heard, error))
 
 
 def requested_generation(run: Path) -> int:
     """Return the generation of the newest request, or 0."""
     try:
-        return max((int(name) for name in os.listdir(run / FOLDER) if name.isdecimal()), default=0)
+        return max((int(name) for name in os.listdir(RunPaths(run).rollbacks) if name.isdecimal()), default=0)
     except OSError:
         return 0
 
@@ -30,25 +59,15 @@ def requested_generation(run: Path) -> int:
 def requested_rollbacks(run: Path) -> tuple[Rollback, ...]:
     """Return the rollbacks that are requested in a run folder, or at another site as far as its islands have heard."""
     own = _of_newest_request(run)
-    heard = united(*(read_news(island).rollbacks for island in (run, *run.glob("island-*"))))
+    islands = (run, *RunPaths(run).island_folders().values())
+    heard = united(*(read_news(island).rollbacks for island in islands))
     return (*own, *since(heard, own[-1].generation if own else 0))
 
 
 def _of_newest_request(run: Path) -> tuple[Rollback, ...]:
     """Return the rollbacks of the newest request; none if it is damaged, which an island reports when it joins."""
     try:
-        path = run / FOLDER / str(requested_generation(run)) / DESCRIPTION
+        path = StepPaths(RunPaths(run).rollbacks / str(requested_generation(run))).description
         return rollbacks_of(json.loads(path.read_bytes())["outer"])
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return ()
-
-
-def has_pending_request(island: Path) -> bool:
-    """Return whether the island in this folder has yet to follow a request in its run folder."""
-    if not (requested := requested_generation(run_folder_of(island))):
-        return False
-    number = island.name.removeprefix("island-")
-    log = IslandLog(island, int(number) if number.isdecimal() else 0)
-    with suppress(FileNotFoundError):
-        log.update()
-    return max(log.summary.rollbacks, default=0) < requested

@@ -9,11 +9,10 @@ import traceback
 from pathlib import Path
 
 from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.folder import IslandPaths, LogPaths
 
 logger = logging.getLogger(__name__)
 
-REQUEST = "dump"
-"""File in the island's folder; each time it is touched, every rank of the island writes its stacks."""
 LOOK_S = 2.0
 
 
@@ -35,8 +34,8 @@ class StackWriter:
     """
 
     def __init__(self, folder: Path, rank: int, look_s: float = LOOK_S) -> None:
-        self._request = folder / REQUEST
-        self._file = folder / "logs" / f"stacks-rank-{rank}.txt"
+        self._request = IslandPaths(folder).dump_stacks
+        self._file = LogPaths(IslandPaths(folder).logs).stacks(rank)
         self._look_s = look_s
         self._seen = self._touched()
 

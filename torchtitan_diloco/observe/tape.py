@@ -23,8 +23,8 @@ from typing import Any
 from torchtitan_diloco.durable import Lines
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.buffers import MARK
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
-TAPE = "tape.jsonl"
 FIELDS = {
     "start": {"step"},
     "heal": {"step"},
@@ -44,7 +44,7 @@ class TapeWriter:
     """Appends to an island's tape. Without a folder it writes nothing."""
 
     def __init__(self, folder: Path | None) -> None:
-        self._file = Lines(folder / TAPE) if folder else None
+        self._file = Lines(IslandPaths(folder).tape) if folder else None
         self.turn = 0
 
     def write(self, kind: str, step: int, **fields: Any) -> None:
@@ -58,7 +58,7 @@ class TapeWriter:
 
 def read_tape(run: str, island: int) -> list[dict[str, Any]]:
     """Read an island's tape from a run folder. Raises UserError unless it can be replayed."""
-    path = Path(run) / f"island-{island}" / TAPE
+    path = RunPaths(run).island(island).tape
     try:
         lines = [json.loads(line) for line in path.read_bytes().splitlines()]
         if not all(line.keys() >= {"turn", *FIELDS[line["kind"]]} for line in lines):
@@ -104,5 +104,4 @@ def read_script(run: str) -> dict[int, list[int]]:
 
 def recorded_islands(run: str) -> list[int]:
     """List the islands that have a tape in a run folder."""
-    names = (path.parent.name.removeprefix("island-") for path in Path(run).glob(f"island-*/{TAPE}"))
-    return sorted(int(name) for name in names if name.isdecimal())
+    return list(RunPaths(run).island_files(IslandPaths.tape))

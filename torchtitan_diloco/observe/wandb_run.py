@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.store.folder import IslandPaths, island_name
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +38,7 @@ class WandbWriter:
 
     @property
     def path(self) -> Path:
-        return self.folder / ("wandb.json" if self.rank is None else f"wandb-rank-{self.rank}.json")
+        return IslandPaths(self.folder).wandb(self.rank)
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables for TorchTitan's W&B logger. An empty one is to be unset.
@@ -45,7 +46,7 @@ class WandbWriter:
         The user's own variables take precedence. An id or a name that several runs would share gets a suffix.
         """
         env, (token, group) = os.environ, self._identity()
-        writer = f"island-{self.island}" + ("" if self.rank is None else f"-rank-{self.rank}")
+        writer = island_name(self.island) + ("" if self.rank is None else f"-rank-{self.rank}")
         suffix = f"-{writer}" if self.islands > 1 or self.island > 0 or self.rank is not None else ""
         later = f"-rollback-{self.rollbacks}" if self.rollbacks else ""
         name, run_id = env.get("WANDB_RUN_NAME") or env.get("WANDB_NAME"), env.get("WANDB_RUN_ID")

@@ -13,6 +13,7 @@ from torchtitan_diloco.observe.goodput import Pace
 from torchtitan_diloco.observe.reading import Event, EventTail
 from torchtitan_diloco.planning.model_size import parameters_and_flops
 from torchtitan_diloco.planning.scenario import Scenario, has_stated_size, tokens_per_step
+from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths, island_of
 
 BATCH = ("training.seq_len", "training.local_batch_size", "training.global_batch_size")
 REMEDY = "calibrate with a run of the same model, batch and island size, or give --step-s"
@@ -21,19 +22,19 @@ REMEDY = "calibrate with a run of the same model, batch and island size, or give
 def measured_paces(run: Path) -> dict[int, Pace]:
     """Return the pace of each island that has trained in a run's or an island's folder. Raises UserError if none has."""
     paces = {}
-    for folder in (run.resolve(), *run.glob("island-*")):
-        number = folder.name.removeprefix("island-")
+    for folder in (run.resolve(), *RunPaths(run).island_folders().values()):
+        number = island_of(folder)
         try:
-            pace = _pace(EventTail(folder / "events.jsonl").read())
+            pace = _pace(EventTail(IslandPaths(folder).events).read())
         except OSError as error:
             if folder.is_dir():
                 raise UserError(f"--calibrate: cannot read {error.filename}: {error.strerror}") from None
             continue
-        if pace and number.isdecimal():
-            paces[int(number)] = pace
+        if pace and number is not None:
+            paces[number] = pace
     if not paces:
         raise UserError(
-            f"--calibrate: {run} has no island-N/events.jsonl with two logged steps; give the folder of a run that has "
+            f"--calibrate: {run} has no {ANY_ISLAND.events} with two logged steps; give the folder of a run that has "
             "trained, such as outputs/quickstart"
         )
     return paces
@@ -43,7 +44,9 @@ def check_calibration(run: Path, paces: dict[int, Pace], scenario: Scenario) -> 
     """Raise UserError if ``run`` trained another model or batch. Return warnings about what is uncertain."""
     warnings, config = [], _stored_config(run)
     if config is None:
-        warnings.append(f"{run} has no usable config.toml, so it is assumed to have trained the same model")
+        warnings.append(
+            f"{run} has no usable {RunPaths.config}, so it is assumed to have trained the same model"
+        )
     elif (parameters := parameters_and_flops(config)[0]) != scenario.parameters:
         raise UserError(
             f"--calibrate: {run} trained a model of {parameters:,} parameters, not {scenario.parameters:,}; {REMEDY}"
@@ -68,9 +71,9 @@ def check_calibration(run: Path, paces: dict[int, Pace], scenario: Scenario) -> 
 
 
 def _stored_config(run: Path) -> RunConfig | None:
-    folder = run.resolve().parent if (run / "events.jsonl").exists() else run
+    folder = run.resolve().parent if IslandPaths(run).events.exists() else run
     try:
-        return load_config(folder / "config.toml").with_model().config
+        return load_config(RunPaths(folder).config).with_model().config
     except UserError:
         return None
 

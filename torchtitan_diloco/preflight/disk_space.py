@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 
 from torchtitan_diloco.checkpoint.disk_space import space_shortage
-from torchtitan_diloco.checkpoint.milestones import FOLDER, milestones
+from torchtitan_diloco.checkpoint.milestones import milestones
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding
@@ -19,6 +19,7 @@ from torchtitan_diloco.planning.resources import checkpoint_size, island_milesto
 from torchtitan_diloco.preflight.rows import Probe, Row, output_of
 from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Folder, Site
+from torchtitan_diloco.store.folder import MILESTONES
 from torchtitan_diloco.units import size
 
 
@@ -36,7 +37,7 @@ def disk_space_probe(config: RunConfig) -> Probe:
         free, limits = shutil.disk_usage(there).free, list(left_by_quota(there))
         left = min([free, *limits])
         known = "" if limits else "; only Lustre quotas are checked"
-        kept = sum(one.nbytes for one in milestones(folder / FOLDER))
+        kept = sum(one.nbytes for one in milestones(folder / MILESTONES))
         reserved = max(0, sum(island_milestones(config, parameter_count(config)).values()) - kept)
         if reserved:
             left, known = max(0, left - reserved), f", after {size(reserved)} for milestones{known}"

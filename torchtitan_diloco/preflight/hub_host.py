@@ -10,7 +10,6 @@ import psutil
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError, os_reason
-from torchtitan_diloco.hub.storage.ownership import STATE
 from torchtitan_diloco.outer.merge.cost import merge_s
 from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.planning import resources
@@ -19,6 +18,7 @@ from torchtitan_diloco.planning.merging import merge_cost
 from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Scenario
 from torchtitan_diloco.planning.traffic import merge_rules
 from torchtitan_diloco.preflight.rows import Outcome, Row
+from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.units import duration, size
 
 MATRIX, MATRICES = (1024, 2048), 16
@@ -148,7 +148,7 @@ def _capacity(scenario: Scenario, host: str, folder: Path) -> list[Row]:
     memory = sum(resources.hub_memory(config, parameters).values()) + merge_cost(scenario).nbytes
     total = psutil.virtual_memory().total
     disk, free = sum(resources.hub_disk(config, parameters).values()), shutil.disk_usage(folder).free
-    is_begun = (hub_folder(config) / STATE).exists()  # it then uses a part of the space already
+    is_begun = HubPaths(hub_folder(config)).state.exists()  # it then uses a part of the space already
     return [
         _row(
             "memory", host, f"needs {size(memory)} of {size(total)}", "ok" if memory <= total else "fail",

@@ -14,6 +14,7 @@ from torchtitan_diloco.launcher.devices import visible_gpus
 from torchtitan_diloco.selftest.fabric import FABRIC, judge
 from torchtitan_diloco.selftest.settings import MOST_RANKS, SETTINGS, for_reference, tiny_run
 from torchtitan_diloco.selftest.trial import Trial, require
+from torchtitan_diloco.store.folder import RunPaths, step_name
 
 Options = dict[str, object]
 
@@ -77,7 +78,8 @@ class Suite:
 
     def comparable(self, name: str, options: Options, environment: Mapping[str, str] | None = None) -> Trial:
         """Return a trial that starts from the reference's weights. Random initialization depends on the device."""
-        start: Options = {"checkpoint.initial_load_path": "initial/island-0/checkpoint/step-1"}
+        weights = RunPaths("initial").island(0).checkpoint / step_name(1)
+        start: Options = {"checkpoint.initial_load_path": str(weights)}
         return self.trial(name, start | options, environment)
 
     def reference(self) -> Trial:

@@ -19,6 +19,7 @@ from torchtitan_diloco.launcher.processes import kill_all
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
 
 CONFIG = Path(assets.__file__).parent / "selftest.toml"
 
@@ -125,10 +126,8 @@ class Trial:
         return first_errors(self.island_logs(), self.log.read_text(errors="replace"))
 
     def island_logs(self, island: int | str = "*") -> str:
-        return "".join(
-            path.read_text(errors="replace")
-            for path in sorted(self.folder.glob(f"island-{island}/logs/*.log"))
-        )
+        logs = self.folder.glob(f"{island_name(island)}/{IslandPaths.logs}/*.log")
+        return "".join(path.read_text(errors="replace") for path in sorted(logs))
 
     def signal_ranks(self, island: int, number: int) -> None:
         """Signal an island's ranks and all their child processes."""
@@ -140,7 +139,7 @@ class Trial:
                     process.send_signal(number)
 
     def events(self, island: int, kind: str) -> list[dict[str, Any]]:
-        written = EventTail(self.folder / f"island-{island}" / "events.jsonl").read()
+        written = EventTail(RunPaths(self.folder).island(island).events).read()
         return [dict(event) for event in written if event["event"] == kind]
 
     def joint_rounds(self, island: int) -> list[dict[str, Any]]:

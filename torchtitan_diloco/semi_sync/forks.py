@@ -21,19 +21,17 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, SEAL, complete_checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints
 from torchtitan_diloco.checkpoint.outer import write_outer
-from torchtitan_diloco.checkpoint.rollbacks import DISCARDED
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.lineage import fork_between, have_diverged, tokens_of, was_discarded
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.store.folder import ANY_STEP, DISCARDED, IslandPaths, StepPaths
 
 logger = logging.getLogger(__name__)
 
-FOLDER = "forks"
-"""Subfolder of the island's folder."""
 OVERTAKEN = "overtaken-"
 """Begins the name of a fork that comes from an overtaking. No other fork is ever pruned."""
 
@@ -87,7 +85,7 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
     lineage = "".join(entry["lineage"][:4] for entry in mine["fragments"])[:12]
     fork = fork_between(mine, now)
     is_overtaken = fork is not None and fork.is_expected
-    kept = trace.folder / FOLDER / f"{OVERTAKEN * is_overtaken}slot-{mine['slot']}-{lineage}"
+    kept = IslandPaths(trace.folder).forks / f"{OVERTAKEN * is_overtaken}slot-{mine['slot']}-{lineage}"
     if is_overtaken:
         for earlier in set(kept.parent.glob(f"{OVERTAKEN}*")) - {kept}:
             shutil.rmtree(earlier, ignore_errors=True)
@@ -95,7 +93,7 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
     is_expected = is_rollback or is_overtaken
     checkpoint = None if is_rollback else _newest_checkpoint(trace.folder)
     try:
-        if not (kept / DESCRIPTION).exists():  # otherwise an earlier incarnation has saved it
+        if not StepPaths(kept).description.exists():  # otherwise an earlier incarnation has saved it
             if checkpoint is not None:
                 shutil.copytree(checkpoint, kept / checkpoint.name, copy_function=_link, dirs_exist_ok=True)
             write_outer(kept, dict(description), dict(tensors))
@@ -125,11 +123,11 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
 
 def _newest_checkpoint(folder: Path) -> Path | None:
     """Find the newest complete checkpoint anywhere below the island's folder."""
-    places = {seal.parent.parent for seal in folder.rglob(f"step-*/{SEAL}")}
+    places = {seal.parent.parent for seal in folder.rglob(f"{ANY_STEP}/{StepPaths.commit_marker}")}
     numbers = {
         path: marker.number
         for place in places
-        if not {FOLDER, DISCARDED} & {*place.relative_to(folder).parts}
+        if not {IslandPaths.forks, DISCARDED} & {*place.relative_to(folder).parts}
         for path, marker in complete_checkpoints(place)
     }
     return max(numbers, key=lambda path: numbers[path], default=None)

@@ -9,8 +9,9 @@ from torchtitan_diloco.checkpoint.rollbacks import (
     newest_request,
 )
 from torchtitan_diloco.errors import Damaged, Finding, UserError
-from torchtitan_diloco.observe.rollback_requests import requested_generation, run_folder_of
+from torchtitan_diloco.observe.rollback_requests import requested_generation
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.store.folder import RunPaths
 
 
 class RollbackRequests:
@@ -21,7 +22,7 @@ class RollbackRequests:
     """
 
     def __init__(self, island_folder: Path | None) -> None:
-        self._run = island_folder and run_folder_of(island_folder)
+        self._run = island_folder and RunPaths.of_island(island_folder).path
 
     def is_pending(self, state: OuterState) -> bool:
         return self._run is not None and requested_generation(self._run) > state.generation

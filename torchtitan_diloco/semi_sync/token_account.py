@@ -21,10 +21,10 @@ from torchtitan_diloco.outer.lineage import MARK, has_ancestor, is_proven_ancest
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.rollback import since
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.store.folder import IslandPaths
 
 logger = logging.getLogger(__name__)
 
-FILE = "account.json"
 FORMAT = 1
 REPORT_STEPS = 10  # between events in which only the trained tokens differ
 HISTORY = 16  # merges remembered per fragment
@@ -59,7 +59,7 @@ class FragmentAccount(Struct):
 
 
 class Stored(Struct):
-    """The content of ``FILE``."""
+    """The content of `IslandPaths.account`."""
 
     run_id: str
     fragments: list[FragmentAccount]
@@ -92,7 +92,7 @@ class TokenAccount:
         self._reported_steps = 0
         if trace.folder is not None:
             try:
-                line = (trace.folder / FILE).read_bytes().partition(b"\n")[0]
+                line = IslandPaths(trace.folder).account.read_bytes().partition(b"\n")[0]
                 found = msgspec.json.decode(line, type=Stored)
                 if (found.format, found.run_id, len(found.fragments)) == (FORMAT, run_id, len(sizes)):
                     self._stored = found
@@ -101,7 +101,7 @@ class TokenAccount:
             except (OSError, ValueError) as error:
                 logger.warning(
                     "%s is unreadable (%s); token counts continue from the checkpoint",
-                    trace.folder / FILE,
+                    IslandPaths(trace.folder).account,
                     error,
                 )
         self._logged = self.counts().lost
@@ -389,7 +389,7 @@ class TokenAccount:
         data = msgspec.json.encode(self._stored) + b"\n"
         with suppress(OSError):  # the disk may be full; the next step retries
             if self._file is None:
-                self._file = InPlaceFile(self._trace.folder / FILE)
+                self._file = InPlaceFile(IslandPaths(self._trace.folder).account)
             self._file.write(data, durable=durable)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.parsing.toml_changes import changed_keys
 from torchtitan_diloco.errors import UserError, WrongToken, unwritable
 from torchtitan_diloco.net.account_tokens import account_token
@@ -15,13 +15,10 @@ from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.slurm import client, trial
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.finding import by_island, jobs_near, note_clusters, other_folders
-from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import GAP, Job
-from torchtitan_diloco.slurm.progress import REJECTED_JOB
 from torchtitan_diloco.slurm.queued_scripts import (
     COMMAND_LINE,
     DRAIN_REASON,
-    EXTENDED,
     can_take,
     changes,
     forget_others,
@@ -36,6 +33,7 @@ from torchtitan_diloco.slurm.queued_scripts import (
     spares_successors,
     updates,
 )
+from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths
 
 POLL_S = 5
 MOST_POLLS = 360
@@ -62,7 +60,7 @@ class Chain:
     def __init__(
         self, job: Job, script: str, say: Callable[[str], None], warn: Callable[[str], None]
     ) -> None:
-        self.folder = Path(folders_of(job.config)[0])
+        self.folder = island_folder(job.config)
         self.title = f"island {job.config.island.id} of {job.config.job.name}"
         self._job = job
         self._script = script
@@ -70,8 +68,8 @@ class Chain:
         self._warn = warn
         self._run = run_folder(job.config)
         self._cluster = client.cluster_of(script)
-        self._logs = self.folder / "logs"
-        self._stop = self.folder / "stop"
+        self._logs = IslandPaths(self.folder).logs
+        self._stop = IslandPaths(self.folder).stop
 
     def jobs(self) -> list[Queued]:
         """Return the island's jobs, except for the drained ones that a new chain can follow."""
@@ -101,7 +99,7 @@ class Chain:
             found = f"{self.title} has jobs ({_numbers(jobs)}) that were submitted in {folder}, and train in {theirs}"
             drain = f"`slurm drain {shlex.quote(str(theirs))} --island {island}`"
             # Earlier releases let one file serve two independent runs, and both must be able to go on.
-            their_script = next_script(theirs / self.folder.name / "logs", jobs[-1])
+            their_script = next_script(IslandPaths(theirs / self.folder.name).logs, jobs[-1])
             has_trained = read_state(self.folder) is not None
             if has_trained and not joins_same_run(their_script, self._script):
                 continue
@@ -135,10 +133,12 @@ class Chain:
         wanted = len(jobs) + length if extend else max(len(jobs), length)
         doubt = self._try_new_options(jobs)
         jobs = [job for job in self.jobs() if job.state != "COMPLETING"]
-        if (self.folder / REJECTED_JOB).exists():
+        if IslandPaths(self.folder).rejected_job.exists():
             self._end_delays(jobs)
-        stale = ["stop", REJECTED_JOB, "python-failures" + GAP]
-        self._prepare_folder(jobs, stale if jobs else [*stale, "starts", "python-failures"])
+        stale = [IslandPaths.stop, IslandPaths.rejected_job, IslandPaths.python_failures + GAP]
+        if not jobs:
+            stale += [IslandPaths.starts, IslandPaths.python_failures]
+        self._prepare_folder(jobs, stale)
         outdated = self._update(jobs)
         if outdated and doubt:
             raise self._unknown_outcome(doubt)
@@ -292,7 +292,7 @@ class Chain:
         kept = changes(latest_script(self._logs, job), self._script)
         if LENGTH.intersection(kept):
             try:
-                (self._logs / f"{job.number}.{EXTENDED}").touch()
+                LogPaths(self._logs).job_file(job.number, JobFile.EXTENDED).touch()
             except OSError as error:
                 raise unwritable(self._logs, error) from None
         if kept:

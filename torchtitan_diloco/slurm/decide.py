@@ -20,7 +20,6 @@ from torchtitan_diloco.config.load import load_config, load_legible, take_config
 from torchtitan_diloco.config.parsing.expansion import island_paths, require_expanded
 from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
 from torchtitan_diloco.observe.events import INCARNATION
-from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.restarts import batch_effect, min_nodes_problem, node_counts, start_up_limit_s
 from torchtitan_diloco.slurm.supervisor import CRASHED, Command, Facts, JobState, Supervisor
 
@@ -81,10 +80,10 @@ def _first_state(
     is_in_range = facts.time_s and node_counts(config, asked, ranks)[-1] <= len(nodes) <= asked
     full = asked if is_in_range else len(nodes)
     counts = node_counts(config, full, ranks)
-    folder, checkpoints = folders_of(config)
+    folder = island_folder(config)
     state = JobState(
-        folder=folder,
-        checkpoints=checkpoints,
+        folder=str(folder),
+        checkpoints=str(folder / config.checkpoint.folder),
         node_counts=list(counts),
         max_restarts=config.slurm.restarts,
         batch_effect=batch_effect(config),

@@ -11,9 +11,8 @@ from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.job import GAP, job_name
 from torchtitan_diloco.slurm.queued_scripts import joins_same_run, read_text
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
 
-CLUSTERS = "clusters"
-"""The file in an island's folder with the values of ``--clusters`` under which it has jobs, one on each line."""
 _NAME = re.compile(r"(?P<run>.*)-[0-9a-f]{6}-island-(?P<island>\d+)")
 _FILE = re.compile(r"^# Island \d+ of .*?, from (.*)\. By hand:$", re.MULTILINE)
 _FOLDER = re.compile(r"^folder=(.+)", re.MULTILINE)
@@ -24,7 +23,8 @@ def jobs_near(run: Path, island: int | None, cluster: str = "") -> list[Queued]:
 
     An ``island`` of None stands for all of the run's islands. Raises UserError if a cluster does not answer.
     """
-    files = run.glob(f"island-{'*' if island is None else island}/{CLUSTERS}")
+    by_id = RunPaths(run).island_files(IslandPaths.clusters)
+    files = [file for number, file in by_id.items() if island in (None, number)]
     noted = {name: file for file in files for name in read_text(file).split() if name != cluster}
     found = [job for name in dict.fromkeys(["", cluster]) for job in client.queued(name)]
     for name, file in noted.items():
@@ -44,9 +44,9 @@ def jobs_near(run: Path, island: int | None, cluster: str = "") -> list[Queued]:
 def note_clusters(island: Path, clusters: Iterable[str]) -> None:
     """Record where the island has jobs, for the commands that know only its folder. Raises OSError."""
     if names := sorted(set(clusters) - {""}):
-        (island / CLUSTERS).write_text("\n".join([*names, ""]))
+        IslandPaths(island).clusters.write_text("\n".join([*names, ""]))
     else:
-        (island / CLUSTERS).unlink(missing_ok=True)
+        IslandPaths(island).clusters.unlink(missing_ok=True)
 
 
 def by_island(run: Path, jobs: Iterable[Queued]) -> dict[int, list[Queued]]:
@@ -83,7 +83,7 @@ def other_folders(run: Path, file: Path, island: int | None, script: str = "") -
             found.append(beside.resolve())
             continue
         theirs = client.script_of(job)
-        if _FOLDER.findall(theirs)[:1] != [shlex.quote(str(run / f"island-{parts['island']}"))]:
+        if _FOLDER.findall(theirs)[:1] != [shlex.quote(str(run / island_name(parts["island"])))]:
             continue
         folder = client.working_directory(job)
         if folder and (_comes_from(theirs, Path(folder), file) or joins_same_run(theirs, script)):

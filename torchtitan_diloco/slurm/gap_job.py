@@ -12,7 +12,8 @@ from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.finding import jobs_near
 from torchtitan_diloco.slurm.job import GAP, Job
-from torchtitan_diloco.slurm.queued_scripts import DRAINED, spares_successors
+from torchtitan_diloco.slurm.queued_scripts import spares_successors
+from torchtitan_diloco.store.folder import JobFile, LogPaths
 
 
 def match_gap_job(
@@ -45,7 +46,7 @@ def match_gap_job(
 def _retire(job: Queued, logs: Path, warn: Callable[[str], None]) -> None:
     """Cancel a gap job, or let it end without a requeue if it is running."""
     try:
-        (logs / f"{job.number}.{DRAINED}").touch()
+        LogPaths(logs).job_file(job.number, JobFile.DRAINED).touch()
     except OSError as error:
         raise unwritable(logs, error) from None
     if job.is_running:

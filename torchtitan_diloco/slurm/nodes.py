@@ -5,6 +5,7 @@ import time
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.store.folder import DumpPaths
 
 DAYS = 7
 """Days until an excluded node is tried again, since sites repair nodes."""
@@ -15,7 +16,7 @@ _NODE_NAME = re.compile(r"\w[\w.,\[\]-]*", re.ASCII)
 
 def folder_of(config: RunConfig) -> Path:
     """Return the folder of faulty nodes, shared by all runs in the dump folder."""
-    return Path(config.job.dump_folder) / "bad-nodes"
+    return DumpPaths(config.job.dump_folder).bad_nodes
 
 
 def note(folder: Path, node: str, why: str) -> None:

@@ -5,15 +5,14 @@ Each job appends ``STEP JOB``, with the step of the checkpoint that it began at.
 checkpoint of unmerged work must not reset. The job scripts of earlier releases read and write the same lines.
 """
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_diloco.observe.reading import HUB
+from torchtitan_diloco.store.folder import StepPaths, step_folders, step_of
 
-STARTS = "starts"
 WAITED = "waited"
-REJECTED_JOB = "rejected-job"
-"""The file with the number of the job that waits for a correction of the run, or "-gap". `slurm submit` removes it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +36,8 @@ class Progress:
 
 def read_progress(starts: Path, checkpoints: Path, job: str) -> Progress:
     """Read the progress in the file ``starts`` as Slurm job ``job`` sees it. Raises OSError."""
-    names = (marker.parent.name.removeprefix("step-") for marker in checkpoints.glob("step-*/complete.json"))
-    step = max((int(name) for name in names if name.isdecimal()), default=0)
+    complete = (path for path in step_folders(checkpoints) if os.path.exists(StepPaths(path).commit_marker))
+    step = max(map(step_of, complete), default=0)
     jobs = waited_s = hub_waits = waits = 0
     for line in starts.read_text(errors="replace").splitlines():
         first, writer, seconds, cause, count, *_ = *line.split(), "", "", "", "", ""

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-FILE = "publish-options.json"
+from torchtitan_diloco.store.folder import LogPaths
+
 PLACE = ("--partition", "-p", "--qos", "-q", "--constraint", "-C")
 """The beginnings of the options that say where a job runs."""
 START_S = 300
@@ -20,7 +21,7 @@ START_S = 300
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """The contents of `FILE`.
+    """The contents of `LogPaths.publish_options`.
 
     Attributes:
         given: ``slurm.publish_directives`` at the time.
@@ -35,7 +36,7 @@ class Choice(msgspec.Struct, frozen=True):
 
 def stored_choice(logs: Path) -> Choice | None:
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((logs / FILE).read_bytes(), type=Choice)
+        return msgspec.json.decode(LogPaths(logs).publish_options.read_bytes(), type=Choice)
     return None
 
 

@@ -13,15 +13,9 @@ from torchtitan_diloco.errors import Finding, UserError, unwritable
 from torchtitan_diloco.slurm import client, trial
 from torchtitan_diloco.slurm.chain import SUBMIT_LIMIT
 from torchtitan_diloco.slurm.job import Job
-from torchtitan_diloco.slurm.publish_options import (
-    FILE,
-    PLACE,
-    Choice,
-    names_place,
-    stored_choice,
-    time_option,
-)
+from torchtitan_diloco.slurm.publish_options import PLACE, Choice, names_place, stored_choice, time_option
 from torchtitan_diloco.slurm.script import directives
+from torchtitan_diloco.store.folder import LogPaths
 
 _INHERITED = ("--account", "-A", "--cluster", "-M")
 """The small job has these because a training job submits it."""
@@ -105,6 +99,6 @@ def _refusal(options: Sequence[str]) -> str:
 
 def _store(logs: Path, choice: Choice) -> None:
     try:
-        write_whole(logs / FILE, [msgspec.json.encode(choice)])
+        write_whole(LogPaths(logs).publish_options, [msgspec.json.encode(choice)])
     except OSError as error:
         raise unwritable(logs, error) from None

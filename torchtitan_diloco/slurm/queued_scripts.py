@@ -18,6 +18,7 @@ from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.slurm import client
+from torchtitan_diloco.store.folder import JobFile, LogPaths
 
 TAKE_NEWER = (
     "# After an edit, `slurm submit` leaves a newer script here, so that this job keeps its place in the queue.",
@@ -30,12 +31,6 @@ TAKE_NEWER = (
 )
 PRIVATE = 0o600
 """The mode of each copy of a script or of the run's file, because slurm.setup can hold secrets."""
-DRAINED = "drained"
-EXTENDED = "extended"
-USED = "used"
-"""``logs/JOB.used`` has the seconds of the short starts so far of a job that release 0.9.0 has queued."""
-GAP_STARTS = "starts"
-"""``logs/JOB.starts`` is the gap job's own ``starts`` file, so that its failures do not count against the chain."""
 DRAIN_REASON = "drained by its user\n"
 """The text of a drained island's stop file."""
 COMMAND_LINE = "the settings on the command line"
@@ -68,12 +63,12 @@ _RUN_FILE = re.compile(r"""^cat >"\$config" <<'(\w+)'[^\n]*\n(.*?)\n\1$""", re.M
 
 def latest_script(logs: Path, job: client.Queued) -> str:
     """Return the script of a job's latest start, or else the submitted one; "" if Slurm does not show that."""
-    return read_text(logs / f"{job.number}.sbatch") or client.script_of(job)
+    return read_text(LogPaths(logs).job_file(job.number, JobFile.SCRIPT)) or client.script_of(job)
 
 
 def next_script(logs: Path, job: client.Queued) -> str:
     """Return the script that a job will run at its next start; "" if that is unknown."""
-    return read_text(logs / f"{job.number}.next") or latest_script(logs, job)
+    return read_text(LogPaths(logs).job_file(job.number, JobFile.NEXT)) or latest_script(logs, job)
 
 
 def can_take(old: str, new: str, but: Collection[str] = ()) -> bool:
@@ -135,12 +130,13 @@ def _rendezvous(script: str) -> list[Any]:
 
 def spares_successors(logs: Path, job: client.Queued) -> bool:
     """Return whether a job was drained, and will leave alone the jobs that are queued behind it."""
-    return (logs / f"{job.number}.{DRAINED}").exists() and "\nis_drained() {" in latest_script(logs, job)
+    is_drained = LogPaths(logs).job_file(job.number, JobFile.DRAINED).exists()
+    return is_drained and "\nis_drained() {" in latest_script(logs, job)
 
 
 def leave_newer(logs: Path, job: client.Queued, script: str) -> None:
     """Make a job run this script from its next start. Raises OSError."""
-    file = logs / f"{job.number}.next"
+    file = LogPaths(logs).job_file(job.number, JobFile.NEXT)
     write_whole(file, [script.encode(errors="surrogateescape")], mode=PRIVATE)
 
 
@@ -155,11 +151,7 @@ def forget_others(logs: Path, jobs: Iterable[client.Queued]) -> None:
     """Remove the files above for jobs that have ended, because Slurm may give their ids to new jobs. Raises OSError."""
     queued = {str(job.number) for job in jobs}
     for file in logs.iterdir():
-        if (
-            file.suffix[1:] in ("next", "sbatch", DRAINED, EXTENDED, USED, GAP_STARTS)
-            and file.stem.isdigit()
-            and file.stem not in queued
-        ):
+        if file.suffix[1:] in tuple(JobFile) and file.stem.isdigit() and file.stem not in queued:
             file.unlink(missing_ok=True)
 
 

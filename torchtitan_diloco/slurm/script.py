@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, as_written
 from torchtitan_diloco.config.parsing.shell_words import double_quoted, required_variables
 from torchtitan_diloco.config.parsing.times import seconds
@@ -21,7 +22,6 @@ from torchtitan_diloco.slurm.containers import (
     site_binds,
     with_home,
 )
-from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.nodes import folder_of, left_out
 from torchtitan_diloco.slurm.queued_scripts import TAKE_NEWER
@@ -88,7 +88,7 @@ def script_of(
         DUMP_FOLDER in expanded
     ):  # the job's environment may differ, and the job name and logs depend on this folder
         overrides = [*overrides, f"--{DUMP_FOLDER}={as_written(job.config.job.dump_folder)}"]
-    folder = folders_of(job.config)[0]
+    folder = str(island_folder(job.config))
     text = file.read_text(encoding="utf-8-sig")
     end = _unused(text)
     comments = [

@@ -2,7 +2,8 @@
 
 from pathlib import Path
 
-from torchtitan_diloco.slurm.queued_scripts import USED, read_text
+from torchtitan_diloco.slurm.queued_scripts import read_text
+from torchtitan_diloco.store.folder import JobFile, LogPaths
 
 
 def has_time_left(logs: Path, job: str, *, spent_s: int, time_s: int, time_min_s: int) -> bool:
@@ -10,7 +11,7 @@ def has_time_left(logs: Path, job: str, *, spent_s: int, time_s: int, time_min_s
 
     If it is not, the count begins again, for a job that requeues itself anyway. Raises OSError.
     """
-    file = logs / f"{job}.{USED}"
+    file = LogPaths(logs).job_file(job, JobFile.USED)
     earlier = read_text(file).strip()
     used_s = spent_s + (int(earlier) if earlier.isdecimal() else 0)
     if used_s + time_min_s > time_s:

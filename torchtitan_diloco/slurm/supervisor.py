@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.command_progress import Progress as CommandProgress
 from torchtitan_diloco.checkpoint.command_progress import progress_in
 from torchtitan_diloco.checkpoint.milestone_command import Publisher
@@ -28,11 +27,12 @@ from torchtitan_diloco.observe.events import (
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.job import GAP
 from torchtitan_diloco.slurm.nodes import left_out
-from torchtitan_diloco.slurm.progress import REJECTED_JOB, STARTS, WAITED, Progress, read_progress, record
+from torchtitan_diloco.slurm.progress import WAITED, Progress, read_progress, record
 from torchtitan_diloco.slurm.publish_options import publish_options, time_option
-from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, EXTENDED, GAP_STARTS
+from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
 from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
 from torchtitan_diloco.slurm.short_jobs import has_time_left
+from torchtitan_diloco.store.folder import MILESTONES, DumpPaths, IslandPaths, JobFile, LogPaths, island_of
 
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""
@@ -149,11 +149,13 @@ class Supervisor:
         self._facts = facts
         self._state = state
         self._folder = Path(state.folder)
-        self._stop = self._folder / "stop"
-        self._logs = self._folder / "logs"
-        self._starts = self._logs / f"{facts.job}.{GAP_STARTS}" if facts.is_gap else self._folder / STARTS
-        self._lease = self._folder / "lease.json"
-        self._bad_nodes = self._folder.parent.parent / "bad-nodes"
+        island = IslandPaths(self._folder)
+        self._stop = island.stop
+        self._logs = island.logs
+        gap_starts = LogPaths(island.logs).job_file(facts.job, JobFile.STARTS)
+        self._starts = gap_starts if facts.is_gap else island.starts
+        self._lease = island.lease
+        self._bad_nodes = DumpPaths(self._folder.parent.parent).bad_nodes
         self._commands: list[Command] = []
         if not facts.terminated:  # Slurm moves the end of a job that it cancels or preempts
             state.end = facts.end or state.end
@@ -241,7 +243,7 @@ class Supervisor:
     def _after_finish(self) -> None:
         """End the chain, unless `slurm submit` has given the next job another length of the run."""
         try:
-            (self._logs / f"{self._facts.job}.{EXTENDED}").unlink()
+            LogPaths(self._logs).job_file(self._facts.job, JobFile.EXTENDED).unlink()
         except FileNotFoundError:
             self._do("log", "the island has finished")
             self._do("cancel_successors")  # first, because the site may limit the number of queued jobs
@@ -256,7 +258,7 @@ class Supervisor:
         state = self._state
         if not (state.command_timeout_s and self._facts.hands_over):
             return
-        folder = Path(state.checkpoints) / milestones.FOLDER
+        folder = Path(state.checkpoints) / MILESTONES
         if waiting := Publisher(folder).waiting(progress_in(folder) or CommandProgress()):
             time = time_option(len(waiting), state.command_timeout_s, self._facts.time_s or self._walltime_s)
             self._do("hand_over", time, *publish_options(self._logs, state.publish_directives))
@@ -298,10 +300,10 @@ class Supervisor:
         """Write the `error` event that the island could not write itself."""
         message = (
             f"the start-up did not finish within {self._state.start_up_s} s, so the job has ended it; check the file "
-            f"systems and {self._folder}/logs/stacks-rank-*.txt, or raise island.stuck_after_s if it is only slow"
+            f"systems and {LogPaths(self._logs).stacks('*')}, or raise island.stuck_after_s if it is only slow"
         )
         self._do("log", f"error: {message}")
-        trace = Trace(self._folder, int(self._folder.name.removeprefix("island-")), self._incarnation())
+        trace = Trace(self._folder, island_of(self._folder) or 0, self._incarnation())
         trace.step = step
         trace.event("error", kind="stuck", message=message)
         trace.close()
@@ -316,7 +318,7 @@ class Supervisor:
         """Wait for a correction without the nodes. It may come at any site, so the job looks again now and then."""
         facts = self._facts
         minutes = _backoff(self._count_outage())
-        (self._folder / REJECTED_JOB).write_text(GAP if facts.is_gap else facts.job)
+        IslandPaths(self._folder).rejected_job.write_text(GAP if facts.is_gap else facts.job)
         self._do("log", f"ended at step {self._progress().step}: {island.reason}")
         if self._stop.exists():
             self._do("cancel_successors")
@@ -332,7 +334,7 @@ class Supervisor:
 
         The gap job has the settings of the chain, so each of the two goes on with the other's wait.
         """
-        file = self._folder / REJECTED_JOB
+        file = IslandPaths(self._folder).rejected_job
         awaits = file.exists() and (
             self._facts.is_gap or file.read_text(errors="replace") in (self._facts.job, GAP)
         )

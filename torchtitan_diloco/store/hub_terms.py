@@ -5,10 +5,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.store.folder import ANY_STEP, HubPaths, StepPaths, step_of
 from torchtitan_diloco.store.migrations.defaults import defaults_of
 from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
 
-STATE = "state.json"
 FORMAT = 3
 _MALFORMED = (OSError, ValueError, KeyError, TypeError, AttributeError)
 
@@ -25,7 +25,7 @@ def stored_terms(folder: Path) -> dict[str, Any]:
 def stored_manifest(folder: Path) -> dict[str, Any]:
     """Return the manifest of the state in a hub's folder; nothing if it is unreadable, which the hub reports."""
     with suppress(*_MALFORMED):
-        return current_manifest(json.loads((folder / STATE).read_bytes()), folder)
+        return current_manifest(json.loads(HubPaths(folder).state.read_bytes()), folder)
     return {}
 
 
@@ -45,7 +45,7 @@ def current_manifest(stored: dict[str, Any], folder: Path) -> dict[str, Any]:
 def _newest_record_settings(hub_folder: Path) -> dict[str, Any]:
     """Return the settings in the model record of a hub's newest milestone; nothing without a readable one."""
     with suppress(*_MALFORMED):
-        records = hub_folder.glob("milestones/step-*/model_record.json")
-        newest = max(records, key=lambda path: int(path.parent.name.removeprefix("step-")))
+        records = HubPaths(hub_folder).milestones.glob(f"{ANY_STEP}/{StepPaths.model_record}")
+        newest = max(records, key=lambda path: step_of(path.parent))
         return dict(json.loads(newest.read_bytes())["settings"])
     return {}

@@ -21,7 +21,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITION
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, UserError, unwritable
-from torchtitan_diloco.launcher.folder import HUB_STATE, DataIdentity
+from torchtitan_diloco.launcher.folder import DataIdentity
 from torchtitan_diloco.launcher.launch import DEVICE_DEFAULTS, Dependencies, Request, launch
 from torchtitan_diloco.launcher.server import LocalServer
 from torchtitan_diloco.launcher.supervisor import Phase, Supervisor
@@ -31,6 +31,7 @@ from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.outer.plugin_options import is_option
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 from torchtitan_diloco.store.migrations.sweep_runs import edition_2, settings_before_1_0
 from torchtitan_diloco.sweep.grid import FOLDER_KEYS, Point
 
@@ -243,10 +244,10 @@ def _has_diverged(folder: Path) -> bool:
 
 def _remove_large_files(trial: Trial) -> None:
     """Keep the events, logs and ledgers."""
-    _remove(trial.folder / HUB_STATE)
+    _remove(RunPaths(trial.folder).hub)
     for island in trial.request.ranks:
         own = for_island(trial.request.config, island)
-        for name in (own.checkpoint.folder, "structured_logs"):
+        for name in (own.checkpoint.folder, IslandPaths.structured_logs):
             _remove(island_folder(own) / name)
 
 

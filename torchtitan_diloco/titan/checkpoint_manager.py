@@ -30,7 +30,7 @@ from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.checkpoint.empty_optimizer import has_trained, lacks_moments, zero_moments_if_empty
 from torchtitan_diloco.checkpoint.fused_weights import keep_qkv_sharded
 from torchtitan_diloco.checkpoint.island_milestones import IslandMilestones
-from torchtitan_diloco.checkpoint.milestones import FOLDER, MilestoneWriter
+from torchtitan_diloco.checkpoint.milestones import MilestoneWriter
 from torchtitan_diloco.checkpoint.outer import Allocate, OuterParts, State
 from torchtitan_diloco.checkpoint.saving import Ranks, Save, Saving
 from torchtitan_diloco.checkpoint.selection import (
@@ -49,9 +49,10 @@ from torchtitan_diloco.errors import Absent, UserError, unwritable
 from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.observe.rollback_requests import has_pending_request, run_folder_of
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.runtime import follow, report_only
+from torchtitan_diloco.store.folder import MILESTONES, RunPaths, step_name
 from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
 from torchtitan_diloco.titan.model_check import check_resume
 from torchtitan_diloco.titan.own_classes import overridden
@@ -164,7 +165,7 @@ class IslandCheckpointManager(WarmStart):
     ) -> None:
         """Make milestones of the checkpoints; see ``IslandMilestones``. Call after ``connect``."""
         if self.enable and self._ranks.rank == 0 and self.trace is not None:
-            writer = MilestoneWriter(Path(self.folder) / FOLDER, config.interval, config.keep)
+            writer = MilestoneWriter(Path(self.folder) / MILESTONES, config.interval, config.keep)
             self._saving.milestones = IslandMilestones(writer, progress, self.trace, last_step, publisher)
 
     def keep_final_milestone(self, step: int) -> None:
@@ -360,7 +361,7 @@ class IslandCheckpointManager(WarmStart):
         step = self._asked["load_step"]
         self.asked_step = step, choice.is_asked
         if (seal := choice.seal) is not None and (record := self.record) is not None:
-            self._on_rank_zero(lambda _: check_resume(record, folder / f"step-{seal.step}", seal.files))
+            self._on_rank_zero(lambda _: check_resume(record, folder / step_name(seal.step), seal.files))
         if seal is not None and not seal.is_resumable:
             return self._load_final_model(seal)
         self.exclude_from_loading = list(self._config.exclude_from_loading) if choice.excludes else []
@@ -459,7 +460,7 @@ class IslandCheckpointManager(WarmStart):
         result: T | UserError | None = None
         if self._ranks.rank == 0 and self.trace is not None and self.trace.folder is not None:
             try:
-                result = call(run_folder_of(self.trace.folder))
+                result = call(RunPaths.of_island(self.trace.folder).path)
             except UserError as error:
                 result = error
             except OSError as error:
@@ -553,7 +554,7 @@ class IslandCheckpointManager(WarmStart):
             restore(*saved)
         except (ValueError, KeyError) as error:
             raise UserError(
-                f"checkpoint.folder: the outer state of step-{step} does not fit: {error}"
+                f"checkpoint.folder: the outer state of {step_name(step)} does not fit: {error}"
             ) from error
 
 

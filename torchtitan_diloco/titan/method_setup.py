@@ -8,7 +8,6 @@ from pathlib import Path
 
 from torchtitan.components.checkpointer import LR_SCHEDULER
 
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.milestones import is_milestone
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
@@ -33,6 +32,7 @@ from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.semi_sync.methods.sync.connect import open_lockstep
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
+from torchtitan_diloco.store.folder import IslandPaths, StepPaths
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
@@ -89,7 +89,7 @@ def build_setup(
         feed=feed,
         batches=None if feed else CountedBatches(config.island.id, is_strict=bool(config.base_notes)),
         ledger=Ledger(folder, config.island.id) if keeps_ledger else None,
-        dump_sends=folder / "sends" if config.dump_sends else None,
+        dump_sends=IslandPaths(folder).sends if config.dump_sends else None,
         make_lockstep=partial(open_lockstep, *network),
         make_mailbox=partial(open_mailbox, *network),
         probe=partial(probe_logits, trainer),
@@ -170,7 +170,7 @@ def early_download(transport: TransportConfig, method: OuterLoop) -> EarlyDownlo
 
 def ends_run(method: SemiSync, setup: Setup, step: int, folder: Path) -> bool:
     """Return whether the verified checkpoint in ``folder`` leaves nothing to train or to merge."""
-    file = folder / DESCRIPTION
+    file = StepPaths(folder).description
     saved = json.loads(file.read_text()) if file.exists() else {}
     if isinstance(method, NoSync) and setup.tokens:
         return bool(saved.get("tokens", 0) >= setup.tokens)

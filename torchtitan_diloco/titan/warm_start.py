@@ -18,7 +18,7 @@ from torchtitan.components.checkpointer import DATALOADER, MODEL, OPTIMIZER, TRA
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, broken
+from torchtitan_diloco.checkpoint.commit_marker import broken
 from torchtitan_diloco.checkpoint.dcp_metadata import first_failure, stored_keys
 from torchtitan_diloco.checkpoint.initial_tensors import (
     InitialWeights,
@@ -27,7 +27,7 @@ from torchtitan_diloco.checkpoint.initial_tensors import (
     match_safetensors,
     require_step,
 )
-from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.checkpoint.titan_02 import DATA_RESTARTS, is_titan_02
 from torchtitan_diloco.checkpoint.weight_files import dcp_headers, require_checkpoint
@@ -36,6 +36,7 @@ from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.outer.data_assignment import furthest
 from torchtitan_diloco.outer.leases import run_positions
+from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.titan.api import CheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.hf.initial_weights import require_own_config
@@ -153,7 +154,9 @@ class WarmStart(CheckpointManager):
             require_step(checkpoint_id, f"{TRAIN_STATE}.step" in held)
         is_02 = is_titan_02(held)
         # A record has been compared already.
-        is_matched = is_02 or not ("://" in checkpoint_id or Path(checkpoint_id, RECORD_FILE).exists())
+        is_matched = is_02 or not (
+            "://" in checkpoint_id or Path(checkpoint_id, StepPaths.model_record).exists()
+        )
         weights = self._match(checkpoint_id, state_dict) if is_matched else None
         if OPTIMIZER in state_dict and self._is_of_other_optimizer(held):
             del state_dict[OPTIMIZER]
@@ -318,7 +321,7 @@ def go_on_reading(loader: Any, folder: str, held: set[str], group: Any = None) -
 def read_by_all(folder: Path) -> dict[str, int]:
     """Return the whole run's stream positions, if an island wrote the checkpoint."""
     try:
-        description = json.loads((folder / DESCRIPTION).read_text())
+        description = json.loads(StepPaths(folder).description.read_text())
     except FileNotFoundError:
         return {}
     return run_positions(description.get("outer", description))

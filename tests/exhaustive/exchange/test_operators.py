@@ -27,6 +27,7 @@ from torchtitan_diloco.outer.lineage import tokens_of
 from torchtitan_diloco.outer.origin import RANDOM, UNKNOWN, Origin
 from torchtitan_diloco.outer.settings_in_effect import settings_in_effect
 from torchtitan_diloco.semi_sync import entry_gateway, live_config, session
+from torchtitan_diloco.store.folder import IslandPaths
 
 FAULTS = (2,)
 REGRESSIONS = (
@@ -241,7 +242,7 @@ def test_a_site_whose_overtakings_keep_losing_waits_until_its_user_resets_the_co
     has_trained, reason = trains(large, 150)
     assert not has_trained and "has stopped overtaking" in reason
     assert trains(small, 50)[0], "the site that is ahead goes on"
-    (large.folder / "island-0" / overtakings.FILE).unlink()
+    (large.folder / "island-0" / IslandPaths.overtakings).unlink()
     assert trains(large, 40)[0]
 
 

@@ -5,13 +5,13 @@ import pytest
 from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.operated import OperatedCampaign
 from torchtitan_diloco.checkpoint.command_progress import progress_in
-from torchtitan_diloco.checkpoint.milestones import FOLDER
 from torchtitan_diloco.checkpoint.rollbacks import milestone_snapshots, newest_request
 from torchtitan_diloco.launcher.rollback import LocalRollback
 from torchtitan_diloco.net.rollbacks import RollbackRequest
 from torchtitan_diloco.outer.amendments import LR_SCALE
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.settings_in_effect import settings_in_effect
+from torchtitan_diloco.store.folder import MILESTONES
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def job(run, site, seconds):
 
 def roll_back(run, site):
     """Return to the oldest milestone, and return its step."""
-    step = milestone_snapshots(site.checkpoints / FOLDER)[0].step
+    step = milestone_snapshots(site.checkpoints / MILESTONES)[0].step
     LocalRollback(site.folder).roll_back(RollbackRequest(step))
     run.note_undo(newest_request(site.folder).outer, site)
     return step

@@ -10,7 +10,7 @@ from harness.sites import virtual_network
 from tests.helpers.leasing_sites import ELASTIC, LeasingFleet, Marking, chain, early_repeats, source
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.data.auditing.leased import committed_positions
-from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
+from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.fault_injection import poison
@@ -18,6 +18,7 @@ from torchtitan_diloco.outer.description import leases_of
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
 from torchtitan_diloco.semi_sync.leased_data import LeasedData
+from torchtitan_diloco.store.folder import IslandPaths
 
 REGRESSIONS = (20,)  # a state download is followed by a result within one step
 SEEDS = single_seeds(ci=0, slow=10, sweep=60, pinned=REGRESSIONS)
@@ -283,7 +284,7 @@ def schedule_rollback(fleet, skip):
 
     def roll_back():
         state, now = kept["state"], network.hub.run.state.describe()
-        ledger = committed_positions(read_ledger(fleet.folder / "island-0" / LEDGER)[0])
+        ledger = committed_positions(read_ledger(fleet.folder / "island-0" / IslandPaths.ledger)[0])
         assert (
             all(end <= run_positions(now)[name] for name, end in ledger.items())
             and sum(ledger.values()) > 100

@@ -23,7 +23,6 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.gloo.marker import Marker
-from torchtitan_diloco.exchange.gloo.membership_file import OVERRIDE
 from torchtitan_diloco.exchange.gloo.start_rule import Action
 from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
@@ -41,6 +40,7 @@ from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
+from torchtitan_diloco.store.folder import IslandPaths
 
 REQUEUES = 50
 """The jobs without progress after which a Slurm chain gives up."""
@@ -326,7 +326,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             ]
             assert not surviving, f"the run waits, although island {other.island.id} has a surviving state"
         self.note(f"island {site.island.id} is asked to train on from a discarded checkpoint")
-        (site.home / OVERRIDE).touch()
+        (site.home / IslandPaths.resume_alone).touch()
         self.undos = []
 
     @property
@@ -546,7 +546,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         self.note(f"island {site.island.id} is asked to start the run again")
         folder = site.folder / f"island-{site.island.id}"
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / OVERRIDE).touch()
+        (folder / IslandPaths.resume_alone).touch()
 
     def lengthen(self):
         sites = self.rng.choice([self.sites, self.finishers[-1:]])

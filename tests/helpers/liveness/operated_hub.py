@@ -20,12 +20,12 @@ from tests.helpers.liveness.stored import MILESTONES, StoredSite
 from tests.helpers.liveness.undoing import Undoing
 from torchtitan_diloco.checkpoint.command_progress import Progress, progress_in
 from torchtitan_diloco.checkpoint.milestone_command import following
-from torchtitan_diloco.checkpoint.milestones import FOLDER, MilestoneWriter
+from torchtitan_diloco.checkpoint.milestones import MilestoneWriter
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.hub.storage.discarded import discard_milestones
-from torchtitan_diloco.observe.rollback_requests import has_pending_request
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.amendments import LR_SCALE
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 from torchtitan_diloco.outer.rollback import since
@@ -91,7 +91,7 @@ class OperatedSearch(Operator, Undoing, Search):
         """Note the rollbacks that reach the hub, and give it real milestones."""
         adopt, save = HubRun.adopt, Disk.save
         root = self.folder / "hub"
-        writer = MilestoneWriter(root / FOLDER, 4 * self.config.sync_every, MILESTONES.keep)
+        writer = MilestoneWriter(root / MILESTONES, 4 * self.config.sync_every, MILESTONES.keep)
 
         def observe_adopt(run, state):
             if state.generation > self.generation:

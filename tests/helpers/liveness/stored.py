@@ -18,7 +18,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
 )
 from torchtitan_diloco.checkpoint.island_milestones import IslandMilestones
 from torchtitan_diloco.checkpoint.milestone_command import MilestoneCommand, following
-from torchtitan_diloco.checkpoint.milestones import FOLDER, MilestoneWriter
+from torchtitan_diloco.checkpoint.milestones import MilestoneWriter
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.checkpoint.publishers import IslandPublisher
 from torchtitan_diloco.checkpoint.saving import Ranks
@@ -110,7 +110,7 @@ class StoredSite:
         setup.checkpoints = self.checkpoints
         setup.on_rollback = self._roll_back
         is_publisher = self.publisher == self.island.id
-        writer = MilestoneWriter(self.checkpoints / FOLDER, 2 * self.save_every, MILESTONES.keep)
+        writer = MilestoneWriter(self.checkpoints / MILESTONES, 2 * self.save_every, MILESTONES.keep)
         other = None if is_publisher else self.publisher
         self._milestones = IslandMilestones(writer, method.progress, setup.trace, method.last_step, other)
         self._written = self._saved and (self._saved[0], json.loads(self._saved[1])["outer"])

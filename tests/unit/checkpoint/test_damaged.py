@@ -8,11 +8,11 @@ import pytest
 import torch
 
 from tests.helpers.checkpointed_island import steps_trained, train
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, UNFINISHED
 from torchtitan_diloco.checkpoint.outer import read_outer, write_outer
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.checkpoint.selection import Choice, choose
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.folder import UNFINISHED, StepPaths
 
 
 def truncate(file: Path) -> None:
@@ -35,9 +35,18 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
         lambda step: truncate(step / "anchor.0.safetensors"),
         "anchor.0.safetensors has ",
     ),
-    "no seal": (lambda step: (step / SEAL).unlink(), f"it has no {SEAL}, which is written last"),
-    "a torn seal": (lambda step: truncate(step / SEAL), f"its {SEAL} is damaged"),
-    "another seal": (lambda step: flip(step / SEAL), f"its {SEAL} is damaged"),
+    "no seal": (
+        lambda step: (step / StepPaths.commit_marker).unlink(),
+        f"it has no {StepPaths.commit_marker}, which is written last",
+    ),
+    "a torn seal": (
+        lambda step: truncate(step / StepPaths.commit_marker),
+        f"its {StepPaths.commit_marker} is damaged",
+    ),
+    "another seal": (
+        lambda step: flip(step / StepPaths.commit_marker),
+        f"its {StepPaths.commit_marker} is damaged",
+    ),
 }
 
 

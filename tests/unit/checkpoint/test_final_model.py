@@ -8,7 +8,8 @@ import pytest
 from tests.helpers import held_out_run, tiny
 from tests.helpers.checkpointed_island import steps_trained, train
 from tests.helpers.held_out_run import evaluate, write_run
-from torchtitan_diloco.checkpoint.milestones import FINAL, milestones
+from torchtitan_diloco.checkpoint.milestones import milestones
+from torchtitan_diloco.store.folder import StepPaths
 
 FEW_KEPT = (
     "--checkpoint.interval=2 --checkpoint.keep_latest_k=2 --milestones.keep=2 --validation.enable=false"
@@ -52,7 +53,7 @@ def train_from_file(run, flags):
 
 def as_an_earlier_release(folder, interval):
     """Those releases marked nothing, and kept no milestone without an interval."""
-    next(folder.glob(f"*/{FINAL}")).unlink()
+    next(folder.glob(f"*/{StepPaths.final}")).unlink()
     if not interval:
         shutil.rmtree(folder)
 
@@ -81,7 +82,10 @@ def test_a_longer_run_keeps_the_finished_model(tmp_path, method, interval, lengt
         as_an_earlier_release(folder, interval)
     train_from_file(run, f"{flags}={24 * unit}")
     found = milestones(folder)
-    assert [one.step for one in found if (one.path / FINAL).exists()] == [final.step, found[-1].step]
+    assert [one.step for one in found if (one.path / StepPaths.final).exists()] == [
+        final.step,
+        found[-1].step,
+    ]
     assert len(found) == (4 if interval else 2)
     result = evaluate(run, "--step", str(final.step))
     assert (result["checkpoint"], result["loss"]) == (str(final.path), loss)

@@ -17,9 +17,9 @@ from torchtitan_diloco.export.checkpoints import newest
 from torchtitan_diloco.net.rollbacks import Target
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.requests import ask, asked, note_offered, withdraw_undone
-from torchtitan_diloco.observe.rollback_requests import has_pending_request
-from torchtitan_diloco.observe.run_news import News, store_news
+from torchtitan_diloco.observe.rollback_requests import News, store_news
 from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.amendment_requests import new_request_id
 from torchtitan_diloco.outer.amendments import LR_SCALE
 from torchtitan_diloco.outer.rollback import Rollback

@@ -16,7 +16,7 @@ import msgspec
 import torch
 
 from tests.unit.compat import formats, scenario
-from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
@@ -27,6 +27,7 @@ from torchtitan_diloco.observe.metric_history import MetricHistory
 from torchtitan_diloco.observe.summary.stored import load_hub_state
 from torchtitan_diloco.observe.tape import has_fused_rda, read_script, read_tape
 from torchtitan_diloco.slurm import progress
+from torchtitan_diloco.store.folder import StepPaths
 
 ADAPTIVE = (
     "--semi_sync.num_islands 2 --training.steps 24 --checkpoint.interval 100 --milestones.interval 8 "
@@ -165,7 +166,7 @@ def discounted_slots() -> dict[str, Any]:
 
 def model_records() -> dict[str, Any]:
     """Those of checkpoints and of the islands' and hubs' milestones, and one as an island sends it."""
-    folders = sorted(file.parent for file in Path("outputs/adaptive").rglob(RECORD_FILE))
+    folders = sorted(file.parent for file in Path("outputs/adaptive").rglob(StepPaths.model_record))
     records = {str(folder): ModelRecord.read(folder, {}, "RUN") for folder in folders}
     records["packed"] = ModelRecord.unpack(Path("record.bin").read_bytes())
     return {

@@ -13,7 +13,7 @@ from tests.unit.compat.interface import RELEASED, plain, recorded
 from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.exchange.gloo.membership_file import MOVED
+from torchtitan_diloco.store.folder import IslandPaths
 
 RUNS = [(release, name) for release in ("b2b770fb",) for name in recorded(release, "clusters")]
 IN_CI = [("b2b770fb", "hub-1"), ("b2b770fb", "lighthouse-2")]
@@ -61,7 +61,7 @@ def test_a_site_that_has_never_trained_joins_with_the_runs_defaults(name: str, e
         flags = ["--debug.pace_step_seconds", "1"]  # a peer does not wait for a joiner, unlike this hub
         # The marks show the island at the path where it was recorded.
         clusters.island_folder(name, 1).mkdir(parents=True)
-        (clusters.island_folder(name, 1) / MOVED).touch()
+        (clusters.island_folder(name, 1) / IslandPaths.moved_here).touch()
     clusters.train(name, *flags)
     peer, joiner = plain([clusters.outcome(name, island) for island in (0, 1)])
     last = max(peer["digests"], key=int)

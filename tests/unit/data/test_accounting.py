@@ -9,11 +9,12 @@ import pytest
 
 from tests.helpers.schedules import Feed, Sample, Schedule, source
 from torchtitan_diloco.data.auditing.audit import Account, Report, audit
-from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
+from torchtitan_diloco.data.auditing.ledger import Ledger, read_ledger, read_reading
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.exchange.peer.messages import Confirm
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.semi_sync.methods.none import NoSync
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 def test_nothing_is_lost_or_repeated_while_an_island_is_away(tmp_path: Path) -> None:
@@ -208,9 +209,9 @@ class Plain:
         self.saved = (self.step, self.feed.positions(), self.read.copy())
 
     def audit(self, running: bool = False) -> Report:
-        entries, broken = read_ledger(self.folder / LEDGER)
+        entries, broken = read_ledger(self.folder / IslandPaths.ledger)
         assert broken == 0
-        account = Account(0, entries, read_reading(self.folder / READING), running)
+        account = Account(0, entries, read_reading(self.folder / IslandPaths.reading), running)
         report = audit([account])
         assert report.ok and not report.slots and report.notes == []
         assert set(self.read.values()) <= {1}

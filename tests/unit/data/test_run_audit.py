@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, Ledger, LedgerReader, read_ledger
+from torchtitan_diloco.data.auditing.ledger import Ledger, LedgerReader, read_ledger
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 @pytest.fixture
@@ -33,7 +34,7 @@ def run(tmp_path: Path) -> Path:
 
 def edit(run: Path, line: int, *keys: str, value: Any = None) -> None:
     """Sets, or removes, the value under ``keys`` in a line of the ledger."""
-    path = run / "island-0" / LEDGER
+    path = run / "island-0" / IslandPaths.ledger
     entries = [json.loads(text) for text in path.read_text().splitlines()]
     inner = entries[line]
     for key in keys[:-1]:
@@ -64,7 +65,7 @@ def test_nor_is_it_taken_for_one_where_lines_cannot_be_read(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = never_joined(tmp_path / "run")
-    with (run / "island-0" / LEDGER).open("a") as file:
+    with (run / "island-0" / IslandPaths.ledger).open("a") as file:
         file.write("{damaged\n")
     assert dispatch(["data", "audit", str(run)]) == 1
     out = capsys.readouterr().out
@@ -103,7 +104,7 @@ def test_an_edited_line_is_skipped_and_reported(
 
 def test_more_shards_than_samples_is_no_defect(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     edit(run, 0, "sources", "a", "samples", value=1)
-    (run / "island-0" / READING).unlink()
+    (run / "island-0" / IslandPaths.reading).unlink()
     assert dispatch(["data", "audit", str(run)]) == 0
     edit(run, 0, "sources", "a", "samples", value=0)
     assert dispatch(["data", "audit", str(run)]) == 1
@@ -115,7 +116,7 @@ def test_a_folder_that_is_no_run_is_refused_beside_one_that_is(
 ) -> None:
     (run.parent / "empty").mkdir()
     (run / "island-0.old").mkdir()
-    (run / "island-0.old" / LEDGER).write_text("")
+    (run / "island-0.old" / IslandPaths.ledger).write_text("")
     assert dispatch(["data", "audit", str(run)]) == 0
     capsys.readouterr()
     for arguments, message in (
@@ -160,7 +161,7 @@ def test_text_that_is_repeated_while_other_text_is_unread_is_reported(
     run: Path, capsys: pytest.CaptureFixture[str], consumed: Any, early: Any, conclusion: str
 ) -> None:
     edit(run, 2, "consumed", "0", value=consumed)
-    (run / "island-0" / READING).unlink()
+    (run / "island-0" / IslandPaths.reading).unlink()
     assert dispatch(["data", "audit", str(run), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)["early_repeats"]
     assert [(each["epoch"], each["consumed"], each["unread"]) for each in found] == [early] * bool(early)
@@ -171,7 +172,7 @@ def test_text_that_is_repeated_while_other_text_is_unread_is_reported(
 
 
 def test_a_commit_that_several_ledgers_record_is_held_once(run: Path) -> None:
-    ours = run / "island-0" / LEDGER
+    ours = run / "island-0" / IslandPaths.ledger
     theirs = Path(shutil.copy(ours, run / "theirs.jsonl"))
     edit(run, 2, "t", value=7.0)
     edit(run, 2, "island", value=1)
@@ -183,7 +184,7 @@ def test_a_commit_that_several_ledgers_record_is_held_once(run: Path) -> None:
 
 
 def test_a_ledger_that_disagrees_about_a_commit_keeps_its_own_entry(run: Path) -> None:
-    path = run / "island-0" / LEDGER
+    path = run / "island-0" / IslandPaths.ledger
     reader = LedgerReader()
     reader.read(path)
     edit(run, 2, "consumed", "0", "a/0", value=[0, 2])

@@ -21,14 +21,7 @@ from tests.helpers import layouts, tiny
 from torchtitan_diloco import cli
 from torchtitan_diloco.api.repeats import is_own_export
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.commit_marker import (
-    SEAL,
-    CommitMarker,
-    Files,
-    hashed,
-    step_of,
-    write_marker,
-)
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, Files, hashed, write_marker
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.config.hf_config import LLAMA3_ROPE
 from torchtitan_diloco.config.load import load_config
@@ -41,6 +34,7 @@ from torchtitan_diloco.outer.fragments import fingerprint
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.partition import partition
+from torchtitan_diloco.store.folder import StepPaths, step_of
 from torchtitan_diloco.titan import cpu, warm_start
 from torchtitan_diloco.titan.api import CheckpointManager, ModelSpec
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
@@ -79,7 +73,7 @@ class Run:
 
 def seal(checkpoint: Path, files: Files = MappingProxyType({})) -> None:
     """The island's newest."""
-    number = 1 + len([*checkpoint.parent.glob(f"*/{SEAL}")])
+    number = 1 + len([*checkpoint.parent.glob(f"*/{StepPaths.commit_marker}")])
     states = ("model", "optimizer")
     write_marker(
         checkpoint, CommitMarker(step=step_of(checkpoint), number=number, files=dict(files), states=states)

@@ -12,6 +12,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.hub.pings import Pings
 from torchtitan_diloco.launcher import server
+from torchtitan_diloco.store.folder import RunPaths
 
 
 @pytest.fixture
@@ -69,6 +70,6 @@ def test_alerts_test_sends_a_ping_and_mistakes_do_not_show_the_url(service, tmp_
 
 
 def test_the_hub_of_a_local_run_does_not_ping(tmp_path):
-    (tmp_path / server.CONFIG).write_text('[alerts]\nping_file = "url"\n')
+    (tmp_path / RunPaths.config).write_text('[alerts]\nping_file = "url"\n')
     _, _, file, *overrides = server.hub(tmp_path).command
     assert load_config(file, overrides).config.alerts.ping_file == ""

@@ -19,6 +19,7 @@ from torchtitan_diloco.hub.spool_mirrors import Mirrors, spool_of
 from torchtitan_diloco.launcher import server
 from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.standalone import mirror
+from torchtitan_diloco.store.folder import RunPaths
 
 needs_rsync = pytest.mark.skipif(
     not shutil.which("rsync"), reason="rsync is not installed (.ci/run installs it)"
@@ -44,7 +45,7 @@ def test_a_wrong_table_is_refused(entries, message, tmp_path):
 
 
 def test_the_hub_of_a_local_run_leaves_the_sites_alone(tmp_path):
-    (tmp_path / server.CONFIG).write_text('[[hub.mirrors]]\nremote = "a:/s"\n')
+    (tmp_path / RunPaths.config).write_text('[[hub.mirrors]]\nremote = "a:/s"\n')
     _, _, file, *overrides = server.hub(tmp_path).command
     assert load_config(file, []).config.hub.mirrors == [MirrorConfig(remote="a:/s")]
     assert load_config(file, overrides).config.hub.mirrors == []

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from torchtitan_diloco.island.fault_injection import StepInjector, poison
-from torchtitan_diloco.observe.injection import INJECT
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 def test_a_step_lasts_at_least_as_long_as_its_pace(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -24,7 +24,7 @@ def test_one_value_of_each_parameter_becomes_nan_and_only_once(tmp_path: Path) -
     trial = StepInjector(0.0, tmp_path)
     trial.after_step(0.0, weights)
     assert all(bool(w.isfinite().all()) for w in weights)
-    (tmp_path / INJECT).write_text("nan\n")
+    (tmp_path / IslandPaths.inject).write_text("nan\n")
     trial.after_step(0.0, weights)
     assert [int(w.isnan().sum()) for w in weights] == [0, 1, 1]
     for weight in weights:
@@ -35,7 +35,7 @@ def test_one_value_of_each_parameter_becomes_nan_and_only_once(tmp_path: Path) -
 
 def test_without_leave_nobody_plants_faults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path(INJECT).write_text("nan\n")
+    Path(IslandPaths.inject).write_text("nan\n")
     weights = [torch.zeros(2)]
     StepInjector(0.0, None).after_step(0.0, weights)
     assert bool(weights[0].isfinite().all())

@@ -3,12 +3,13 @@
 import json
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, CommitMarker, write_marker
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.cli import EXIT_FAILED, EXIT_RESUMABLE
 from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.launcher.launch import _exit_code
 from torchtitan_diloco.launcher.signals import StopRequests
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
+from torchtitan_diloco.store.folder import StepPaths
 
 
 class ScriptedChild:
@@ -49,7 +50,7 @@ class StoppedRun:
                 path = folder / f"island-{i}" / "checkpoint" / name
                 path.parent.mkdir(parents=True)
                 path.touch()
-                if path.name == SEAL:
+                if path.name == StepPaths.commit_marker:
                     number = int(path.parent.name[5:])
                     write_marker(path.parent, CommitMarker(step=number, number=number, files={}, states=()))
             if step:

@@ -6,8 +6,9 @@ import pytest
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.net import mark_keeper
-from torchtitan_diloco.net.mark_keeper import FILE, MarkKeeper, NewReplicas
+from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
 from torchtitan_diloco.net.run_marks import Mark, name_digest, parse, spell
+from torchtitan_diloco.store.folder import RunPaths
 
 NAME = name_digest("run")
 
@@ -37,7 +38,9 @@ def test_only_new_marks_are_decoded_and_a_long_page_is_read_less_often(tmp_path,
         new = mark([100, 101])
         keeper.keep(latest := replicas.read())
         assert set(latest) == new
-        assert sorted(each.island for each in parse((tmp_path / FILE).read_text())[NAME]) == [*range(102)]
+        assert sorted(
+            each.island for each in parse((tmp_path / RunPaths.lighthouse_marks).read_text())[NAME]
+        ) == [*range(102)]
     finally:
         server.shutdown()
 

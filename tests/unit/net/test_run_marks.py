@@ -9,8 +9,9 @@ from datetime import timedelta
 import pytest
 
 from tests.helpers.timeouts import HANG_S, port_of, until
-from torchtitan_diloco.net.mark_keeper import FILE, MarkKeeper
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.run_marks import Mark, name_digest, parse, replica_ids, spell
+from torchtitan_diloco.store.folder import RunPaths
 
 NAME = name_digest("run")
 
@@ -63,7 +64,7 @@ def test_the_command_restores_the_marks_after_a_crash(tmp_path):
     with lighthouse(tmp_path) as address:
         for mark in marks:
             client_class(address, connect_timeout=timeout).heartbeat(spell(NAME, [mark]), timeout=timeout)
-            kept = tmp_path / "outputs/run" / FILE
+            kept = tmp_path / "outputs/run" / RunPaths.lighthouse_marks
             until(lambda: kept.exists() and mark in parse(kept.read_text())[NAME], "the file")  # noqa: B023
     with lighthouse(tmp_path) as address:
         assert parse(" ".join(replica_ids(address))) == {NAME: marks}

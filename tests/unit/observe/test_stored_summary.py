@@ -10,11 +10,12 @@ import msgspec
 import pytest
 
 from harness.event_logs import EventLog
-from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.observe.summary import cache, island_log, records
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.folder import IslandLog, RunFolder
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.observe.summary.model import POINTS, Summary
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 @pytest.fixture(autouse=True)
@@ -140,7 +141,7 @@ DAMAGE: dict[str, Callable[[bytes], bytes]] = {
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_a_damaged_summary_is_ignored_and_replaced(path: Path, decoded: list[int], damage: str) -> None:
     read(path, is_own=True)
-    stored = path.with_name(cache.NAME)
+    stored = path.with_name(IslandPaths.summary)
     stored.write_bytes(DAMAGE[damage](stored.read_bytes()))
     assert read(path, is_own=True) == read(path) == from_scratch(path)
     assert sum(decoded) == 2 * path.stat().st_size
@@ -180,9 +181,9 @@ def test_the_summary_that_covers_more_wins_over_the_one_written_last(
     log = EventLog().start().join()
     path = log.write(tmp_path)
     read(path, is_own=True)
-    older = path.with_name(cache.NAME).read_bytes()
+    older = path.with_name(IslandPaths.summary).read_bytes()
     read(log.train(20).write(tmp_path))
-    path.with_name(cache.NAME).write_bytes(older)
+    path.with_name(IslandPaths.summary).write_bytes(older)
     assert read(path) == from_scratch(path)
     assert sum(decoded) == path.stat().st_size
 
@@ -190,7 +191,7 @@ def test_the_summary_that_covers_more_wins_over_the_one_written_last(
 @pytest.mark.parametrize("is_own", [True, False])
 def test_readers_work_where_nothing_can_be_stored(path: Path, tmp_path: Path, is_own: bool) -> None:
     (tmp_path / "cache").touch()
-    path.with_name(cache.NAME).mkdir()
+    path.with_name(IslandPaths.summary).mkdir()
     assert read(path, is_own) == read(path, is_own) == from_scratch(path)
 
 

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.data.auditing.ledger import LEDGER, Ledger, read_ledger
+from torchtitan_diloco.data.auditing.ledger import Ledger, read_ledger
 from torchtitan_diloco.durable import Lines
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import EventTail, read_state
+from torchtitan_diloco.store.folder import IslandPaths
 
 TORN = '{"t": 1796098886.86537'
 
@@ -27,11 +28,11 @@ def test_the_next_start_s_first_event_is_not_lost_with_a_torn_one(tmp_path: Path
 
 
 def test_nor_is_the_next_entry_of_a_ledger(tmp_path: Path) -> None:
-    (tmp_path / LEDGER).write_text(TORN)
+    (tmp_path / IslandPaths.ledger).write_text(TORN)
     ledger = Ledger(tmp_path, 0)
     ledger.head("lineage", 1, 2, {})
     ledger.close()
-    entries, broken = read_ledger(tmp_path / LEDGER)
+    entries, broken = read_ledger(tmp_path / IslandPaths.ledger)
     assert [entry["kind"] for entry in entries] == ["head"] and broken == 1
 
 

@@ -7,14 +7,15 @@ from pathlib import Path
 import pytest
 
 from tests.unit.compat.interface import RELEASED
-from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord, _checksum
+from torchtitan_diloco.checkpoint.model_record import ModelRecord, _checksum
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import agreed_settings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.journal import with_checksum
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.outer.amendments import differences
-from torchtitan_diloco.store.hub_terms import FORMAT, STATE, stored_terms
+from torchtitan_diloco.store.folder import HubPaths, StepPaths
+from torchtitan_diloco.store.hub_terms import FORMAT, stored_terms
 from torchtitan_diloco.store.migrations.hub_terms import migrate_settings
 
 FIRST = "island 1 begins with the sequence ab at data.loader_ranks = 2"
@@ -26,11 +27,13 @@ def test_every_stored_state_has_every_compared_key_and_no_sentence(release: str,
     states = []
     for path in (RELEASED / release).glob("*.zip"):
         with zipfile.ZipFile(path) as archive:
-            states += [archive.read(name) for name in archive.namelist() if name.endswith(f"syncer/{STATE}")]
+            states += [
+                archive.read(name) for name in archive.namelist() if name.endswith(f"syncer/{HubPaths.state}")
+            ]
     assert states
     compared = {key for key in agreed_settings(RunConfig()) if not key.startswith("transport.")}
     for state in states:
-        (tmp_path / STATE).write_bytes(state)
+        (tmp_path / HubPaths.state).write_bytes(state)
         terms = stored_terms(tmp_path)
         assert compared <= terms["settings"].keys()
         assert not [key for key in terms["settings"] if " " in key]
@@ -71,7 +74,7 @@ def test_a_run_that_stored_no_chat_encoding_refuses_only_the_later_one() -> None
 
 def test_an_earlier_model_record_keeps_its_first_sequence(tmp_path: Path) -> None:
     content = {"format": 1, "identity": {}, "settings": {"first_sequence": FIRST}, "tokenizer": {}}
-    (tmp_path / RECORD_FILE).write_text(json.dumps(content | {"checksum": _checksum(content)}))
+    (tmp_path / StepPaths.model_record).write_text(json.dumps(content | {"checksum": _checksum(content)}))
     record = ModelRecord.read(tmp_path, {}, "checkpoint.folder")
     assert record is not None
     assert record.settings["first_sequence"] == {"island": 1, "digest": "ab", "loader_ranks": 2}
@@ -80,12 +83,12 @@ def test_an_earlier_model_record_keeps_its_first_sequence(tmp_path: Path) -> Non
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"format": 2}', b'{"format": 2, "terms": 1}'])
 def test_an_unreadable_state_has_no_terms(content: bytes, tmp_path: Path) -> None:
     assert stored_terms(tmp_path) == {}
-    (tmp_path / STATE).write_bytes(content)
+    (tmp_path / HubPaths.state).write_bytes(content)
     assert stored_terms(tmp_path) == {}
 
 
 def test_a_later_format_asks_for_an_upgrade(tmp_path: Path) -> None:
-    (tmp_path / STATE).write_bytes(with_checksum({"format": FORMAT + 1}))
+    (tmp_path / HubPaths.state).write_bytes(with_checksum({"format": FORMAT + 1}))
     store = FileStore(tmp_path)
     with pytest.raises(UserError, match=r"is from a newer version .*; upgrade torchtitan-diloco$"):
         store.load()

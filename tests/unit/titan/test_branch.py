@@ -15,10 +15,11 @@ from tests.helpers.ledgers import merged_samples
 from torchtitan_diloco import cli
 from torchtitan_diloco.checkpoint.branch_point import RECORD
 from torchtitan_diloco.checkpoint.commit_marker import hashed, read_marker, write_marker
-from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
+from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.leases import run_positions
+from torchtitan_diloco.store.folder import IslandPaths
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
@@ -39,7 +40,7 @@ def options(start: Path) -> list[str]:
 
 def first_positions(run: Path) -> dict[str, int]:
     """Return the samples by corpus that the run's ledger counts as read before its first step."""
-    entries = read_ledger(run / "island-0" / LEDGER)[0]
+    entries = read_ledger(run / "island-0" / IslandPaths.ledger)[0]
     head = next(entry["positions"] for entry in entries if entry["kind"] == "head")
     return {
         Path(source["path"]).name: sum(at for stream, at in head.items() if stream.startswith(name))
@@ -64,7 +65,7 @@ def trunk(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def merged(trunk: Path) -> dict[str, int]:
     """The samples by corpus in the trunk's global model at step 4."""
-    sources = read_ledger(trunk / "island-0" / LEDGER)[0][0]["sources"]
+    sources = read_ledger(trunk / "island-0" / IslandPaths.ledger)[0][0]["sources"]
     positions = run_positions(json.loads((trunk / CHECKPOINT / "outer.json").read_text())["outer"])
     counts = {
         Path(s["path"]).name: sum(at for n, at in positions.items() if name in n)

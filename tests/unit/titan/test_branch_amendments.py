@@ -15,10 +15,11 @@ from torchtitan_diloco.checkpoint.branch_amendments import BranchSettings, inher
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
+from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.outer.amendments import LR, LR_SCALE, SYNC_EVERY, WEIGHTS
+from torchtitan_diloco.store.folder import IslandPaths
 
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 
@@ -43,7 +44,7 @@ def rates(run: Path) -> set[float]:
 
 
 def corpora_read(run: Path) -> set[str]:
-    entries = read_ledger(run / "island-0" / LEDGER)[0]
+    entries = read_ledger(run / "island-0" / IslandPaths.ledger)[0]
     commits = (entry["consumed"]["0"] for entry in entries if entry["kind"] == "commit")
     read = {name.partition("/")[0] for spans in commits for name, (a, b) in spans.items() if b > a}
     return {Path(entries[0]["sources"][name]["path"]).name for name in read}

@@ -13,13 +13,14 @@ from tests.helpers.chats import BOS, save_tokenizer
 from tests.helpers.held_out_run import evaluate, validations, write_run
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import cli
-from torchtitan_diloco.checkpoint.model_record import LONGEST_SEQUENCE, RECORD_FILE, ModelRecord
+from torchtitan_diloco.checkpoint.model_record import LONGEST_SEQUENCE, ModelRecord
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.data.reading.context_length import longest_sequence
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.folder import StepPaths
 
 pytestmark = [pytest.mark.filterwarnings("ignore:torch.distributed is disabled"), pytest.mark.slow]
 
@@ -219,7 +220,7 @@ def test_export_finds_another_checkpoint_folder_without_a_file(tmp_path: Path) -
     )
 
 
-@pytest.mark.parametrize("name", [RECORD_FILE, "tokenizer/tokenizer.json"])
+@pytest.mark.parametrize("name", [StepPaths.model_record, "tokenizer/tokenizer.json"])
 def test_a_damaged_record_is_not_exported(name, trunk, tmp_path, capsys):
     milestone = shutil.copytree(trunk / MILESTONE, tmp_path / "kept")
     (milestone / name).write_text((milestone / name).read_text().replace("1000", "2000"))

@@ -14,12 +14,12 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from tests.helpers import islands, tiny
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.commit_marker import SEAL
 from torchtitan_diloco.checkpoint.initial_tensors import Wanted, match_dcp
 from torchtitan_diloco.checkpoint.weight_files import dcp_headers
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.warm_start import go_on_reading, names_in
 
@@ -177,7 +177,11 @@ def test_a_plain_checkpoint_may_hold_other_states_but_no_other_parameters(tmp_pa
 
 
 @pytest.mark.parametrize(
-    "file, says", [("__0_0.distcp", "__0_0.distcp does not match its hash"), (SEAL, f"its {SEAL} is damaged")]
+    "file, says",
+    [
+        ("__0_0.distcp", "__0_0.distcp does not match its hash"),
+        (StepPaths.commit_marker, f"its {StepPaths.commit_marker} is damaged"),
+    ],
 )
 def test_one_of_our_own_checkpoints_is_read_only_as_it_was_written(
     file: str, says: str, warm: tuple[Path, list[tuple[float, float]]], tmp_path: Path

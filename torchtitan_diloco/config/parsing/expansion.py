@@ -17,6 +17,7 @@ from torchtitan_diloco.config.schema.fields import get, put
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.validation.errors import ConfigError, without_secrets
 from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.store.folder import RunPaths
 
 DUMP_FOLDER = "job.dump_folder"
 ISLAND_OUTPUTS = (
@@ -183,7 +184,7 @@ def _exists_literally(key: str, path: str, run: Path) -> bool:
     if key == DUMP_FOLDER:
         return os.path.isdir(run)
     if key in ISLAND_OUTPUTS:
-        return os.path.isdir(run) and any(os.path.exists(island / path) for island in run.glob("island-*"))
+        return os.path.isdir(run) and bool(RunPaths(run).island_files(path))
     return os.path.exists(path)
 
 

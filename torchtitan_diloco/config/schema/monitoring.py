@@ -13,6 +13,7 @@ from torchtitan_diloco.config.schema.ranges import (
     between,
 )
 from torchtitan_diloco.config.schema.titan import LoaderConfig
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 @dataclass(kw_only=True, slots=True)
@@ -25,7 +26,7 @@ class MetricsConfig:
     """Write TensorBoard files."""
     disable_color_printing: bool = False
     """No colours in the log."""
-    save_tb_folder: Annotated[str, NOT_EMPTY] = "tb"
+    save_tb_folder: Annotated[str, NOT_EMPTY] = IslandPaths.tensorboard
     """TensorBoard folder, relative to the island's folder."""
     save_for_all_ranks: bool = False
     """Write metrics on every rank."""

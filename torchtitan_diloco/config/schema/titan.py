@@ -34,6 +34,7 @@ from torchtitan_diloco.config.schema.ranges import (
     WHOLE_SECONDS,
     at_least,
 )
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 @dataclass(kw_only=True, slots=True)
@@ -335,7 +336,7 @@ class CheckpointConfig:
 
     enable: bool = False
     """Whether to save and load checkpoints."""
-    folder: Annotated[str, NOT_EMPTY] = "checkpoint"
+    folder: Annotated[str, NOT_EMPTY] = IslandPaths.checkpoint
     """Folder of the checkpoints, relative to the island's folder."""
     interval: Annotated[int, AT_LEAST_1] = 500
     """Inner steps between two checkpoints."""

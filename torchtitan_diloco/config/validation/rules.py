@@ -21,6 +21,7 @@ from torchtitan_diloco.config.validation.model import broken_muon
 from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.table_rules import broken_tables
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
+from torchtitan_diloco.store.folder import island_name
 
 MESSAGE_MBIT = 8 * 1.048576
 """Size of one message of ``exchange.gloo.data_plane``."""
@@ -120,7 +121,7 @@ def _lockstep_rule(key: str, anyway: Any) -> Rule:
 
 
 def _has_one_writer(path: str | None, islands: int, island: int) -> bool:
-    if not path or islands == 1 or f"island-{island}" in path.split("/"):
+    if not path or islands == 1 or island_name(island) in path.split("/"):
         return True
     inside = os.path.normpath(path).split(os.sep)[0] != os.pardir
     return inside and not os.path.isabs(path) and "://" not in path
@@ -282,7 +283,7 @@ RULES: tuple[Rule, ...] = (
             _has_one_writer,
             '("{0}") leads out of the island\'s folder, so islands that share a file system would overwrite each '
             "other's files; give a relative path and move the run with job.dump_folder, or give each island a path "
-            "with a folder island-{2} in it (in its [[islands]] table)",
+            f"with a folder {island_name('{2}')} in it (in its [[islands]] table)",
         )
         for key in ISLAND_OUTPUTS
     ),

@@ -29,9 +29,7 @@ from typing import Any
 from torchtitan_diloco.data.auditing.entries import committed_ends, is_entry
 from torchtitan_diloco.durable import InPlaceFile, Lines
 from torchtitan_diloco.outer.rollback import Rollback
-
-LEDGER = "ledger.jsonl"
-READING = "reading.json"
+from torchtitan_diloco.store.folder import IslandPaths
 
 Ranges = Mapping[str, tuple[int, int]]
 """Stream -> [from, to)."""
@@ -43,8 +41,8 @@ class Ledger:
     def __init__(self, folder: Path, island: int, clock: Callable[[], float] = time.time) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.island, self._clock = island, clock
-        self._path = folder / LEDGER
-        self._reading_path = folder / READING
+        self._path = IslandPaths(folder).ledger
+        self._reading_path = IslandPaths(folder).reading
         self._open: dict[str, tuple[int, int]] = {}
         self._lineage = ""
         self._file = Lines(self._path)

@@ -5,14 +5,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_diloco.data.auditing.audit import Account, Report, audit
-from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, LedgerReader, read_reading
+from torchtitan_diloco.data.auditing.ledger import LedgerReader, read_reading
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.model import ACTIVE, Run
 from torchtitan_diloco.observe.views.states import state_of
+from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths, island_name
 
-RUN = "run.json"
-"""Written by the launcher, which gives a run its id."""
 SHOWN = 20
 """Maximum number of lost ranges printed per epoch."""
 
@@ -31,29 +30,27 @@ def audit_run(runs: Sequence[Path], *, setting: str = "RUN", events: Run | None 
     runs = list({run.resolve(): run for run in runs}.values())  # one that is given twice counts once
     _require_one_run(runs, setting)
     for run in runs:
-        if not (paths := _ledgers(run)):
-            problem = "has no island-*/" + LEDGER if run.is_dir() else "is not a folder"
-            if any((run / name).exists() for name in ("syncer", "lighthouse.marks")) and not any(
-                run.glob("island-*")
-            ):
+        if not (paths := RunPaths(run).island_files(IslandPaths.ledger)):
+            problem = f"has no {IslandPaths(island_name('*')).ledger}" if run.is_dir() else "is not a folder"
+            is_of_server = RunPaths(run).hub.exists() or RunPaths(run).lighthouse_marks.exists()
+            if is_of_server and not RunPaths(run).island_folders():
                 raise UserError(
                     f"{setting}: {run} is the folder of a hub or a Lighthouse, and the ledgers are only at the sites; "
-                    f"copy each site's island-N/{LEDGER} into one folder, or run the audit at a site"
+                    f"copy each site's {ANY_ISLAND.ledger} into one folder, or run the audit at a site"
                 )
             raise UserError(
                 f"{setting}: {run} {problem}; give the folder of a run that read [[data.sources]] (no ledger is kept "
                 'with training.dataset, or by several islands with semi_sync.method = "none")'
             )
-        for path in paths:
+        for island, path in paths.items():
             try:
                 entries, broken = ledgers.read(path)
             except OSError as error:
                 raise UserError(f"{setting}: cannot read {path}: {error.strerror}") from error
             if broken:
                 notes.append(f"{path}: {broken} lines cannot be read and are left out")
-            island = int(path.parent.name.removeprefix("island-"))
-            running = _will_continue(path.parent / "state.json")
-            accounts.append(Account(island, entries, read_reading(path.parent / READING), running))
+            running = _will_continue(IslandPaths(path.parent).state)
+            accounts.append(Account(island, entries, read_reading(IslandPaths(path.parent).reading), running))
     report = audit(accounts)
     report.notes += notes
     _check_coverage(report, accounts, events or read_folders(*runs))
@@ -86,16 +83,10 @@ def _require_one_run(runs: Sequence[Path], setting: str) -> None:
 
 def _run_id(run: Path) -> str | None:
     try:
-        found = json.loads((run / RUN).read_text(encoding="utf-8"))["run_id"]
+        found = json.loads(RunPaths(run).launch_record.read_text(encoding="utf-8"))["run_id"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return None
     return found if isinstance(found, str) else None
-
-
-def _ledgers(run: Path) -> list[Path]:
-    """Find the islands' ledgers, ignoring copies such as ``island-0.old``."""
-    found = sorted(run.glob(f"island-*/{LEDGER}"))
-    return [path for path in found if path.parent.name.removeprefix("island-").isdecimal()]
 
 
 def _will_continue(state: Path) -> bool:

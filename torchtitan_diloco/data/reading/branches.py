@@ -8,7 +8,6 @@ from typing import Any
 
 from torchtitan_diloco.checkpoint.branch_amendments import SWITCH, BranchSettings, inheritance
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.reading.carry_over import SampleOrder, carry_over, described
 from torchtitan_diloco.data.reading.held_out import split
@@ -18,6 +17,7 @@ from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_present
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.store.folder import StepPaths
 
 
 def branch_positions(point: BranchPoint, order: SampleOrder, keep: bool) -> tuple[dict[str, int], list[str]]:
@@ -64,7 +64,7 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
     if (
         not path
         or checkpoint.initial_load_in_hf
-        or not any(Path(path, name).exists() for name in (".metadata", DESCRIPTION))
+        or not any(Path(path, name).exists() for name in (".metadata", StepPaths.description))
     ):
         return
     point = BranchPoint.read(Path(path))

@@ -36,6 +36,7 @@ from torchtitan_diloco.data.reading.chat_template import (
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError, unwritable
 from torchtitan_diloco.observe.events import INCARNATION
+from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.titan.utils import tokenizer_class
 
 logger = logging.getLogger(__name__)
@@ -44,8 +45,6 @@ Messages = list[dict[str, Any]]
 
 EARLIER = "torchtitan"
 """The value of ``training.chat_encoding`` that releases before 0.4.0 implement."""
-COPIES = "chat"
-"""Subfolder of an island's folder."""
 
 _PAIRS = (("question", "answer"), ("prompt", "completion"))
 _ROLES = ("system", "user", "assistant", "tool")
@@ -144,7 +143,7 @@ def open_conversations(file: ChatFile, config: RunConfig) -> "Conversations":
     """Copy a file to the island's folder, so that the user may edit it during the job, and check it. Raises UserError."""
     file = replace(file, encoding=config.training.chat_encoding)
     if resolve(file.path) == Path(file.path):  # not a bundled file
-        folder = island_folder(config) / COPIES
+        folder = IslandPaths(island_folder(config)).chat
         try:
             file = replace(file, copy=str(_copy(file, folder)))
         except OSError as error:

@@ -7,15 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
-from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_record
-from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.data.auditing.ledger import LEDGER
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided
 from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.data.reading.samples import Identities, keep_open, reopen
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths, StepPaths
 from torchtitan_diloco.store.migrations.defaults import resolved_choices
 
 CORPORA = "corpora"
@@ -88,7 +87,8 @@ def added_sources(config: RunConfig, now: Identities) -> list[str]:
 
 def is_new(config: RunConfig) -> bool:
     """Return whether nothing here shows that the run has begun."""
-    has_ledger = any(os.path.exists(folder / LEDGER) for folder in _island_folders(config))
+    islands = _island_folders(config).values()
+    has_ledger = any(os.path.exists(IslandPaths(folder).ledger) for folder in islands)
     return not has_ledger and next(saved_settings(config), None) is None
 
 
@@ -103,17 +103,16 @@ def recorded_placement(settings: Settings) -> Placement:
 
 def saved_settings(config: RunConfig) -> Iterator[Settings]:
     """Yield the settings in the newest checkpoint of this island, and then of the others in its run folder."""
-    names = (folder.name.removeprefix("island-") for folder in _island_folders(config))
-    for number in dict.fromkeys([config.island.id, *(int(name) for name in names if name.isdecimal())]):
+    for number in dict.fromkeys([config.island.id, *_island_folders(config)]):
         with suppress(OSError):  # another island may be deleting a checkpoint
             if record := resumed_record(replace(config, island=replace(config.island, id=number))):
                 yield record.settings
 
 
-def _island_folders(config: RunConfig) -> list[Path]:
+def _island_folders(config: RunConfig) -> dict[int, Path]:
     with suppress(OSError, UserError):
-        return sorted(island_folder(config).parent.glob("island-*"))
-    return []
+        return RunPaths(run_folder(config)).island_folders()
+    return {}
 
 
 def origin_settings(config: RunConfig) -> Iterator[Settings]:
@@ -123,5 +122,5 @@ def origin_settings(config: RunConfig) -> Iterator[Settings]:
         with suppress(OSError, UserError):  # the island that loads it reports damage
             if record := ModelRecord.read(folder, {}, _ORIGIN, tokenizer=False):
                 yield record.settings
-            elif (folder / DESCRIPTION).exists():
+            elif StepPaths(folder).description.exists():
                 yield {}

@@ -21,7 +21,7 @@ from torchtitan_diloco.net.mark_queries import (
 )
 from torchtitan_diloco.net.run_marks import Mark, name_digest, of_token, parse, replica_ids, spell
 from torchtitan_diloco.observe.chain_record import is_chain_stopped
-from torchtitan_diloco.observe.run_news import News, read_news, store_news
+from torchtitan_diloco.observe.rollback_requests import News, read_news, store_news
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.origin import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
 from torchtitan_diloco.outer.rollback import Rollback, united, unpack

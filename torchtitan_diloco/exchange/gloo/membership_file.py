@@ -10,12 +10,10 @@ import msgspec
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.outer.saved_membership import SavedMembership
+from torchtitan_diloco.store.folder import IslandPaths
 
 logger = logging.getLogger(__name__)
 
-FILE = "membership.json"
-OVERRIDE = "resume-alone"
-MOVED = "moved-here"
 FORMAT = 1
 
 
@@ -37,9 +35,9 @@ class MembershipFile:
     """
 
     def __init__(self, folder: Path | None) -> None:
-        self._path = folder and folder / FILE
-        self.override = folder and folder.absolute() / OVERRIDE
-        self.moved = folder and folder.absolute() / MOVED
+        self._path = folder and IslandPaths(folder).membership
+        self.override = folder and IslandPaths(folder.absolute()).resume_alone
+        self.moved = folder and IslandPaths(folder.absolute()).moved_here
         self.is_damaged = False
         self._written = SavedMembership()
         self.has_failed = False

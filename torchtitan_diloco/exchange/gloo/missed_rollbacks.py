@@ -5,11 +5,11 @@ from pathlib import Path
 
 from torchtitan_diloco.checkpoint.rollbacks import Snapshot, fallbacks, write_request
 from torchtitan_diloco.errors import Resumable, unwritable
-from torchtitan_diloco.observe.rollback_requests import run_folder_of
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.lineage import tokens_of, turn_of
 from torchtitan_diloco.outer.rollback import Rollback, repeated, since
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.store.folder import RunPaths
 
 
 class MissedRollbacks:
@@ -61,7 +61,7 @@ class MissedRollbacks:
         assert self._island is not None
         target = self._surviving or self._snapshots[0]
         ends = [run_positions(state.describe())] if any(each.skips_data for each in self.rollbacks) else []
-        run = run_folder_of(self._island)
+        run = RunPaths.of_island(self._island).path
         try:
             write_request(run, target, repeated(self.rollbacks[-1], target.outer, target.step, ends))
         except OSError as error:

@@ -7,10 +7,10 @@ from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.outer.origin import Takeover
 from torchtitan_diloco.outer.saved_membership import SavedMembership
+from torchtitan_diloco.store.folder import IslandPaths
 
 logger = logging.getLogger(__name__)
 
-FILE = "overtakings"
 MOST_LOSSES = 3
 
 
@@ -22,7 +22,7 @@ class Overtakings:
     """
 
     def __init__(self, folder: Path | None) -> None:
-        self._path = folder and folder.absolute() / FILE
+        self._path = folder and IslandPaths(folder.absolute()).overtakings
 
     def _read(self) -> list[str]:
         try:

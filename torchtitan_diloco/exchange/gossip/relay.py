@@ -13,10 +13,11 @@ from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.http_client import CHECKSUM
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
-from torchtitan_diloco.net.inbox import PROGRESS_FILE, Status
+from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, key_of
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.store.folder import HubPaths
 
 CONNECTIONS = 256  # an upper limit; they are opened on demand
 
@@ -35,7 +36,7 @@ class RelayMailbox(HttpMailbox):
     while the hub is unreachable, the island has no peers and trains alone.
     """
 
-    reset = f"stop the hub and delete {PROGRESS_FILE} in hub.dir"
+    reset = f"stop the hub and delete {HubPaths.gossip} in hub.dir"
 
     def __init__(
         self, lighthouse: LighthouseConfig, transport: TransportConfig,

@@ -37,6 +37,7 @@ from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 from torchtitan_diloco.runtime import time
+from torchtitan_diloco.store.folder import IslandPaths
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ def _has_joined_before(hello: Hello, state: OuterState) -> bool:
     """Whether the island's checkpoint or its recent events show that an earlier job has reached the run."""
     if state.slot or hello.folder is None:
         return state.slot > 0
-    events = EventTail(hello.folder / "events.jsonl", RECENT_BYTES).read()
+    events = EventTail(IslandPaths(hello.folder).events, RECENT_BYTES).read()
     return any(event["event"] in ("join", "round") for event in events)
 
 

@@ -10,6 +10,7 @@ from torchtitan_diloco.net.auth_tokens import OPERATOR, OWNER, READER, account_d
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.hub_auth import client_proof, server_proof
 from torchtitan_diloco.net.run_key import matches
+from torchtitan_diloco.store.folder import island_name
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ class Access:
 
     def admits(self, island: int) -> bool:
         """Return whether an island has a token, or needs none."""
-        return self._tokens is None or not self._tokens.keys().isdisjoint({OWNER, f"island-{island}"})
+        return self._tokens is None or not self._tokens.keys().isdisjoint({OWNER, island_name(island)})
 
     def answer(self, challenge: str, proof: str, peer: str) -> str:
         """Prove to a client that this server holds its token; see ``net.hub_auth``. Raises as ``check`` does."""
@@ -73,7 +74,7 @@ class Access:
         if name is None:
             self._count(_network(peer))
             raise RequestError("forbidden", "the hub does not know this token")
-        if name != OWNER and name not in (who or {f"island-{island}"}):
+        if name != OWNER and name not in (who or {island_name(str(island))}):
             asked = (
                 f"act as island {island}"
                 if not who
@@ -86,7 +87,7 @@ class Access:
         # Up to 0.9.0, a run that names no tokens has left unsigned messages. The folder's permissions vouch for those.
         if self._tokens is None or (self.has_account_token and not proof):
             return True
-        key = self._tokens.get(f"island-{island}") or self._tokens.get(OWNER)
+        key = self._tokens.get(island_name(island)) or self._tokens.get(OWNER)
         return key is not None and matches(proof, proof_of(key, data))
 
     def _count(self, source: str) -> None:

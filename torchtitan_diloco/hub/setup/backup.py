@@ -11,18 +11,25 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.commit_marker import DELETED, UNFINISHED
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.hub.spool_folders import is_pattern
 from torchtitan_diloco.hub.spool_mirrors import spool_of, uses_rclone
-from torchtitan_diloco.hub.storage.ownership import JOURNAL, REQUESTS, STATE
+from torchtitan_diloco.store.folder import ANY_STEP, DELETED, DISCARDED, UNFINISHED, HubPaths
 
 BACKUP = "diloco-backup.sh"
 OUTSIDE = "outside"
 """Subfolder of a copy for the files that are not in the hub's working directory."""
-CURRENT_STATE = (STATE, JOURNAL, REQUESTS, "epoch", "parts", "results", "discarded", "earlier.*")
+CURRENT_STATE = (
+    HubPaths.state,
+    HubPaths.journal,
+    HubPaths.amendments,
+    HubPaths.epoch,
+    HubPaths.parts,
+    HubPaths.results,
+    HubPaths.discarded,
+    HubPaths("").earlier_run("*").name,
+)
 PRUNABLE = ".backup-rules"
 """rsync's rules in the hub's milestone folder, which let it delete from the copy each milestone that this folder has held.
 
@@ -48,8 +55,8 @@ fi
 
 # Note the hub's milestones. No others are ever deleted from the copy, so it keeps those of a disk that was lost.
 (
-    cd {milestones} 2>/dev/null && compgen -G 'step-*' >/dev/null || exit
-    {{ cat {prunable} 2>/dev/null; printf 'R %s/***\\n' step-*; }} | sort -u >{prunable}.$$ && mv {prunable}.$$ {prunable}
+    cd {milestones} 2>/dev/null && compgen -G '{steps}' >/dev/null || exit
+    {{ cat {prunable} 2>/dev/null; printf 'R %s/***\\n' {steps}; }} | sort -u >{prunable}.$$ && mv {prunable}.$$ {prunable}
     rm -f {prunable}.$$
 )
 
@@ -72,7 +79,7 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
     """
     here = Path.cwd()
     state = hub_folder(run.config)
-    kept = _place(state) / milestones.FOLDER
+    kept = HubPaths(_place(state)).milestones
     spools = [Path(folder) for folder in run.config.hub.spools]
     spools += [spool_of(entry, state) for entry in run.config.hub.mirrors]
 
@@ -83,7 +90,7 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
             else:
                 yield from _rules("-", root, _place(spool), *SPOOL)
         yield from _rules("-", root, _place(state), *CURRENT_STATE)
-        yield from _rules("-", root, kept, milestones.DISCARDED, f"{UNFINISHED}*", f"{DELETED}*")
+        yield from _rules("-", root, kept, DISCARDED, f"{UNFINISHED}*", f"{DELETED}*")
         yield f"--filter=dir-merge {PRUNABLE}"
         yield "--filter=P *"
 
@@ -96,6 +103,7 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
         outside=OUTSIDE,
         folder=shlex.quote(str(here)),
         milestones=shlex.quote(str(kept)),
+        steps=ANY_STEP,
         prunable=PRUNABLE,
         copies="\n".join(copies),
     )

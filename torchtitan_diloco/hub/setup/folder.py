@@ -20,6 +20,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_authority, require_hosts
 from torchtitan_diloco.listening import url_of
 from torchtitan_diloco.net.auth_tokens import OPERATOR, READER, read_token_table
+from torchtitan_diloco.store.folder import island_name
 
 CONFIG, TOKENS, SITES = "hub.toml", "tokens.toml", "sites"
 CA_CERT, CA_KEY, CERT, KEY = "ca.pem", "ca.key", "hub.pem", "hub.key"
@@ -35,7 +36,7 @@ class HubFolder:
         self._table, self._cert, self._key = TOKENS, CERT, KEY  # absolute, or relative to the folder
 
     def site(self, island: int) -> Path:
-        return self.path / SITES / f"island-{island}"
+        return self.path / SITES / island_name(island)
 
     def create(
         self, run: str, hosts: Sequence[str], port: int, islands: int, days: int, milestone_interval: int = 0
@@ -54,7 +55,7 @@ class HubFolder:
                     "folder, or use `hub add` or `hub renew`"
                 )
             tokens = {
-                name: new_token() for name in (*(f"island-{i}" for i in range(islands)), OPERATOR, READER)
+                name: new_token() for name in (*(island_name(i) for i in range(islands)), OPERATOR, READER)
             }
             files = {"cert": CERT, "key": KEY, "tokens": TOKENS, "dir": "hub-state"}
             everywhere = "[::]" if any(":" in host for host in hosts) else "0.0.0.0"
@@ -65,7 +66,7 @@ class HubFolder:
             }
             for island in range(islands):
                 self._write_site(
-                    island, tokens[f"island-{island}"], run, hosts, port, authority.certificate_pem
+                    island, tokens[island_name(island)], run, hosts, port, authority.certificate_pem
                 )
             self._write_roles(tokens)
             self._write({CA_CERT: authority.certificate_pem, CERT: hub.certificate_pem})
@@ -82,7 +83,7 @@ class HubFolder:
     def add(self, island: int, hosts: Sequence[str] = ()) -> None:
         """Give an island a token, and write its site's folder. By default, it uses all names of the certificate."""
         with self._editing():
-            tokens, name = self._tokens(), f"island-{island}"
+            tokens, name = self._tokens(), island_name(island)
             if name in tokens:
                 raise UserError(f"island {island} already has a token; to replace it, run `hub revoke` first")
             run, port = self._settings()
@@ -100,7 +101,7 @@ class HubFolder:
         with self._editing():
             self._settings()
             tokens = self._tokens()
-            if tokens.pop(f"island-{island}", None) is None:
+            if tokens.pop(island_name(island), None) is None:
                 raise UserError(
                     f"island {island} has no token in {self.path / self._table}; it lists {', '.join(tokens)}"
                 )

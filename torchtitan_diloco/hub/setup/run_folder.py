@@ -29,6 +29,7 @@ from torchtitan_diloco.hub.setup.folder import (
 from torchtitan_diloco.hub.storage.ownership import owner_of
 from torchtitan_diloco.net.auth_tokens import OPERATOR, READER
 from torchtitan_diloco.net.reachability import needs_hub
+from torchtitan_diloco.store.folder import island_name
 
 
 class RunHubFolder(HubFolder):
@@ -60,7 +61,7 @@ class RunHubFolder(HubFolder):
 
     def is_revoked(self, island: int) -> bool:
         has_table = (self.path / self._table).exists()
-        return has_table and self.site(island).exists() and f"island-{island}" not in self._tokens()
+        return has_table and self.site(island).exists() and island_name(island) not in self._tokens()
 
     def update(
         self,
@@ -88,13 +89,13 @@ class RunHubFolder(HubFolder):
                     f"{self.path / used[0]} would be replaced; remove it, or restore {self._table} beside it"
                 )
             tokens = {OPERATOR: new_token(), READER: new_token()} if is_new else self._tokens()
-            tokens = {f"island-{island}": new_token() for island in sites} | tokens
+            tokens = {island_name(island): new_token() for island in sites} | tokens
             hub = self._certify([*named, *hosts], days) if self.has_authority else None
             self._write({self._table: tomli_w.dumps(tokens), **files})
             self._write_roles(tokens)
             authority = {CA_CERT: (self.path / CA_CERT).read_bytes()} if hub else {}
             for island, own in sites.items():
-                token = {SITE_TOKEN: f"{tokens[f'island-{island}']}\n"}
+                token = {SITE_TOKEN: f"{tokens[island_name(island)]}\n"}
                 self._write({**own, **token, **authority}, self.site(island))
         return hub
 
@@ -132,7 +133,7 @@ class RunHubFolder(HubFolder):
 
     def _refuse_other_run(self) -> None:
         """The sites' commands and the backup script serve one run. A run that has changed its name keeps its file's."""
-        for file in sorted((self.path / SITES).glob("island-*/*.toml")):
+        for file in sorted((self.path / SITES).glob(f"{island_name('*')}/*.toml")):
             try:
                 name = tomllib.loads(file.read_text("utf-8-sig"))["job"]["name"]
             except (OSError, ValueError, LookupError, TypeError):
@@ -141,7 +142,7 @@ class RunHubFolder(HubFolder):
                 raise UserError(
                     f"{file.parent} belongs to the run {name}, whose commands this would replace; copy "
                     f"{self._run.path.name} to a folder of its own, and run `hub init` there. If that run is over, "
-                    f"delete {self.path / SITES / 'island-*' / file.name} instead"
+                    f"delete {self.path / SITES / island_name('*') / file.name} instead"
                 )
 
     def _settings(self) -> tuple[str, int]:

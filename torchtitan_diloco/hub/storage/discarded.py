@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.rollbacks import DISCARDED
 from torchtitan_diloco.durable import sync
-from torchtitan_diloco.hub.storage.ownership import JOURNAL, STATE
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.outer.rollback import Rollback, generation_of
+from torchtitan_diloco.store.folder import DISCARDED, HubPaths
 
 
 def keep_state(folder: Path, parts: TensorFiles, generation: int) -> None:
@@ -18,20 +17,21 @@ def keep_state(folder: Path, parts: TensorFiles, generation: int) -> None:
 
     A worker with a disk of its own keeps its files there, in ``milestones/workers/discarded-<generation>``.
     """
-    aside = folder / DISCARDED / str(generation)
-    if (aside / STATE).exists() or not (folder / STATE).exists():
+    hub = HubPaths(folder)
+    aside = HubPaths(hub.discarded / str(generation))
+    if aside.state.exists() or not hub.state.exists():
         return
-    aside.mkdir(parents=True, exist_ok=True)
-    for entry in json.loads((folder / STATE).read_bytes())["files"].values():
-        if (source := folder / "parts" / entry["file"]).exists():
-            milestones.link_or_copy(source, aside / "parts" / source.name)
-            sync(aside / "parts")
+    aside.path.mkdir(parents=True, exist_ok=True)
+    for entry in json.loads(hub.state.read_bytes())["files"].values():
+        if (source := hub.parts / entry["file"]).exists():
+            milestones.link_or_copy(source, aside.parts / source.name)
+            sync(aside.parts)
         else:
             parts.pin(source.name, f"{DISCARDED}-{generation}", source.name)
-    shutil.copyfile(folder / JOURNAL, aside / JOURNAL)
-    sync(aside / JOURNAL)
-    milestones.link_or_copy(folder / STATE, aside / STATE)  # last, so that it marks a complete copy
-    for path in (aside, aside.parent):
+    shutil.copyfile(hub.journal, aside.journal)
+    sync(aside.journal)
+    milestones.link_or_copy(hub.state, aside.state)  # last, so that it marks a complete copy
+    for path in (aside.path, hub.discarded):
         sync(path)
 
 
@@ -40,7 +40,7 @@ def discard_milestones(folder: Path, rollbacks: Sequence[Rollback]) -> None:
 
     A hub that was restored from a backup learns of earlier rollbacks only now, and keeps the milestones made since.
     """
-    kept = folder / milestones.FOLDER
+    kept = HubPaths(folder).milestones
     for rollback in rollbacks:
         newer = [
             each.path

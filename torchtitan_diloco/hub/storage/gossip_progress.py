@@ -9,7 +9,8 @@ import msgspec
 
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.inbox import PROGRESS_FILE, Inbox
+from torchtitan_diloco.net.inbox import Inbox
+from torchtitan_diloco.store.folder import HubPaths
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +25,7 @@ class _Stored(msgspec.Struct):
 class GossipProgress:
     def __init__(self, folder: Path, run_id: str, relay: Inbox) -> None:
         """Load the stored turns into ``relay``, unless they are another run's. Raises UserError."""
-        self._file, self._run_id, self._relay = folder / PROGRESS_FILE, run_id, relay
+        self._file, self._run_id, self._relay = HubPaths(folder).gossip, run_id, relay
         self._lock = threading.Lock()
         try:
             stored = msgspec.json.decode(self._file.read_bytes(), type=_Stored)

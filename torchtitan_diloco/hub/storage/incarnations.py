@@ -14,8 +14,8 @@ from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.schema import convert
+from torchtitan_diloco.store.folder import HubPaths
 
-FILE = "incarnations.json"
 REMEMBERED = 1000  # incarnations per island
 
 
@@ -31,12 +31,12 @@ class IncarnationLog:
         """Raises OSError, or UserError where the file is damaged."""
         self._folder, self._check, self._writes = folder, check, writes or WriteQueue()
         self._over: dict[str, dict[str, bool]] = {}  # island -> incarnation -> whether it is over
-        if folder is not None and (folder / FILE).exists():
+        if folder is not None and (file := HubPaths(folder).incarnations).exists():
             try:
-                self._over = convert(json.loads((folder / FILE).read_bytes()), dict[str, dict[str, bool]])
+                self._over = convert(json.loads(file.read_bytes()), dict[str, dict[str, bool]])
             except ValueError:
                 raise UserError(
-                    f"{folder / FILE} is damaged; remove it, and make sure that each island runs only once"
+                    f"{file} is damaged; remove it, and make sure that each island runs only once"
                 ) from None
 
     def rank(self, member: Member) -> int:
@@ -75,6 +75,6 @@ class IncarnationLog:
     def _write(self, folder: Path, content: bytes) -> None:
         self._check()
         try:
-            write_whole(folder / FILE, [content])
+            write_whole(HubPaths(folder).incarnations, [content])
         except OSError as error:
             raise unwritable(folder, error, "hub.dir") from None

@@ -16,8 +16,6 @@ import xxhash
 
 from torchtitan_diloco.checkpoint.commit_marker import hashed
 from torchtitan_diloco.checkpoint.milestones import (
-    DISCARDED,
-    FOLDER,
     Content,
     Milestone,
     MilestoneWriter,
@@ -32,6 +30,7 @@ from torchtitan_diloco.hub.storage.tensor_files import PINNED, TensorFiles
 from torchtitan_diloco.outer.compared import FINGERPRINT
 from torchtitan_diloco.outer.identity import Identity, changed, identity_in
 from torchtitan_diloco.outer.origin import first_step
+from torchtitan_diloco.store.folder import ANY_STEP, DISCARDED, MILESTONES, HubPaths, step_name
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +44,7 @@ class HubMilestones:
     """
 
     def __init__(self, root: Path, parts: TensorFiles, interval: int, keep: int) -> None:
-        self.folder, self.failure = root / FOLDER, ""
+        self.folder, self.failure = HubPaths(root).milestones, ""
         self._root, self._parts, self._writer = root, parts, MilestoneWriter(self.folder, interval, keep)
         self._step = 0
         self.record: ModelRecord | None = None
@@ -74,7 +73,7 @@ class HubMilestones:
         self.failure = ""
         if written is not None and written.hub and written.hub["remote"]:
             with suppress(OSError, ValueError):  # the workers' files stay until the next milestone
-                paths = (*self.folder.glob("step-*"), *self.folder.glob(f"{DISCARDED}/*"))
+                paths = (*self.folder.glob(ANY_STEP), *self.folder.glob(f"{DISCARDED}/*"))
                 hubs = [read_milestone(path).hub for path in paths]
                 self._parts.keep_pinned([Path(hub["remote"]).name for hub in hubs if hub and hub["remote"]])
 
@@ -83,12 +82,12 @@ class HubMilestones:
         entries = {
             name: entry for name, entry in manifest["files"].items() if not name.startswith("residual.")
         }
-        sources = {name: self._root / "parts" / entry["file"] for name, entry in entries.items()}
+        sources = {name: HubPaths(self._root).parts / entry["file"] for name, entry in entries.items()}
         remote = ""
         if not all(source.exists() for source in sources.values()):
             # The name is unique, because a rollback can bring the run to the same step again.
             names = "".join(entry["file"] for entry in entries.values())
-            remote = f"{PINNED}/step-{step}-{xxhash.xxh3_64_hexdigest(names.encode())}"
+            remote = f"{PINNED}/{step_name(step)}-{xxhash.xxh3_64_hexdigest(names.encode())}"
         tensors = {}
         for name, source in sources.items():
             file = f"{name}.safetensors"
@@ -112,7 +111,7 @@ class HubMilestones:
         place = milestone.hub["remote"] or milestone.path.relative_to(self.folder)
         return {
             name: self._parts.offload(
-                self._parts.read(name, {**entry, "file": f"../{FOLDER}/{place}/{name}.safetensors"})
+                self._parts.read(name, {**entry, "file": f"../{MILESTONES}/{place}/{name}.safetensors"})
             )
             for name, entry in milestone.hub["entries"].items()
         }

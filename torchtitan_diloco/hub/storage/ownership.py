@@ -7,22 +7,20 @@ from pathlib import Path
 
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.store.hub_terms import STATE
+from torchtitan_diloco.store.folder import HubPaths
 
-OWNER = "run.json"
-JOURNAL, REQUESTS = "journal.jsonl", "amendments.json"
 _CONTENT = (
-    OWNER,
-    STATE,
-    JOURNAL,
-    REQUESTS,
-    "epoch",
-    "incarnations.json",
-    "parts",
-    "results",
-    "milestones",
-    "reports",
-    "discarded",
+    HubPaths.state,  # moved first, since no hub resumes from the other files without it
+    HubPaths.owner,
+    HubPaths.journal,
+    HubPaths.amendments,
+    HubPaths.epoch,
+    HubPaths.incarnations,
+    HubPaths.parts,
+    HubPaths.results,
+    HubPaths.milestones,
+    HubPaths.reports,
+    HubPaths.discarded,
 )
 
 
@@ -36,13 +34,15 @@ class Owner:
 
 def owner_of(folder: Path) -> Owner | None:
     """Return the folder's owner, or None if it has no resumable state or no recorded owner."""
-    journal, state = folder / JOURNAL, folder / STATE
+    journal, state = HubPaths(folder).journal, HubPaths(folder).state
     if not (
-        state.exists() or (folder / REQUESTS).exists() or (journal.exists() and journal.stat().st_size > 0)
+        state.exists()
+        or HubPaths(folder).amendments.exists()
+        or (journal.exists() and journal.stat().st_size > 0)
     ):
         return None
     try:
-        data = json.loads((folder / OWNER).read_bytes())
+        data = json.loads(HubPaths(folder).owner.read_bytes())
         return Owner(str(data["run_id"]), str(data["name"]))
     except (OSError, ValueError, KeyError, TypeError):
         pass
@@ -68,7 +68,7 @@ def claim(folder: Path, run_id: str, name: str) -> None:
                 "state on joining"
             )
         folder.mkdir(parents=True, exist_ok=True)
-        write_whole(folder / OWNER, [json.dumps(asdict(Owner(run_id, name))).encode() + b"\n"])
+        write_whole(HubPaths(folder).owner, [json.dumps(asdict(Owner(run_id, name))).encode() + b"\n"])
     except OSError as error:
         raise unwritable(folder, error, "hub.dir") from None
 
@@ -83,14 +83,13 @@ def set_aside(folder: Path, known: set[str], now: float) -> str:
         if owner is None or owner.run_id in known:
             return ""
         stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(now))
-        aside = folder / f"earlier.{stamp}"
+        aside = HubPaths(folder).earlier_run(stamp)
         count = 1
         while aside.exists():
             count += 1
-            aside = folder / f"earlier.{stamp}-{count}"
+            aside = HubPaths(folder).earlier_run(f"{stamp}-{count}")
         aside.mkdir()
-        # Move the manifest first: no hub resumes from the other files without it.
-        for name in (STATE, *(name for name in _CONTENT if name != STATE)):
+        for name in _CONTENT:
             if (folder / name).exists():
                 (folder / name).rename(aside / name)
     except OSError as error:

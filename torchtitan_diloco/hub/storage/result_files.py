@@ -9,7 +9,6 @@ import torch
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.net.hub_messages import SlotRecord
 
-FOLDER = "results"
 KEY = 32 * "[0-9a-f]"  # glob pattern of a state key
 
 

@@ -44,7 +44,6 @@ from torchtitan_diloco.hub.storage import discarded
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
 from torchtitan_diloco.hub.storage.journal import JournalIndex, checked, with_checksum
 from torchtitan_diloco.hub.storage.milestones import HubMilestones
-from torchtitan_diloco.hub.storage.ownership import JOURNAL, REQUESTS
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
@@ -55,7 +54,8 @@ from torchtitan_diloco.outer.registry import MissingPlugin, PluginError
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import start_thread
-from torchtitan_diloco.store.hub_terms import FORMAT, STATE, NewerFormat, current_manifest
+from torchtitan_diloco.store.folder import HubPaths
+from torchtitan_diloco.store.hub_terms import FORMAT, NewerFormat, current_manifest
 
 logger = logging.getLogger(__name__)
 
@@ -193,16 +193,16 @@ class FileStore(Store):
         self._folder, self._every = folder, every
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            self._parts = parts or TensorFiles(folder / "parts")
+            self._parts = parts or TensorFiles(HubPaths(folder).parts)
             # Use the clock too: islands reject a lower epoch, even from a hub with an empty folder.
             self.epoch = max(self._last_epoch() + 1, int(time.time()))
             # If two hubs start at once, the one whose nonce remains in the file wins.
             self._mine = f"{self.epoch} {secrets.token_hex(8)}\n"
-            write_whole(folder / "epoch", [self._mine.encode()])
+            write_whole(HubPaths(folder).epoch, [self._mine.encode()])
             self.incarnations = IncarnationLog(folder, self._check_epoch, self.writes)
-            self._index = JournalIndex(folder / JOURNAL)
+            self._index = JournalIndex(HubPaths(folder).journal)
             self._count = self._index.count
-            self._journal = open(folder / JOURNAL, "ab")  # noqa: SIM115 - open as long as the hub is
+            self._journal = open(HubPaths(folder).journal, "ab")  # noqa: SIM115 - open as long as the hub is
         except OSError as error:
             raise unwritable(folder, error, "hub.dir") from None
         disk = disk or DiskPolicy()
@@ -225,7 +225,7 @@ class FileStore(Store):
         self._thread = start_thread("hub-store", self._run, on_failure=self._fail)
 
     def _last_epoch(self) -> int:
-        path = self._folder / "epoch"
+        path = HubPaths(self._folder).epoch
         try:
             return int(path.read_bytes().split()[0])
         except FileNotFoundError:
@@ -237,7 +237,7 @@ class FileStore(Store):
 
     def _check_epoch(self) -> None:
         try:
-            found = (self._folder / "epoch").read_bytes()
+            found = HubPaths(self._folder).epoch.read_bytes()
         except OSError as error:
             raise unwritable(self._folder, error, "hub.dir") from None
         if found != self._mine.encode():
@@ -245,7 +245,7 @@ class FileStore(Store):
             raise Fenced(f"another hub, epoch {who}, was started on {self._folder}")
 
     def load_requests(self) -> list[Entry]:
-        path = self._folder / REQUESTS
+        path = HubPaths(self._folder).amendments
         try:
             return msgspec.json.decode(path.read_bytes(), type=list[Entry])
         except FileNotFoundError:
@@ -261,7 +261,7 @@ class FileStore(Store):
         def write() -> None:
             self._check_epoch()
             try:
-                write_whole(self._folder / REQUESTS, [content])
+                write_whole(HubPaths(self._folder).amendments, [content])
             except OSError as error:
                 raise unwritable(self._folder, error, "hub.dir") from None
 
@@ -271,7 +271,7 @@ class FileStore(Store):
 
     def load(self) -> StoredState | None:
         """Raises UserError naming the file that is damaged."""
-        manifest = self._folder / STATE
+        manifest = HubPaths(self._folder).state
         if not manifest.exists():
             if self._index.count or self.milestones():
                 logger.warning(
@@ -289,7 +289,7 @@ class FileStore(Store):
             records = {r.slot: r for r in map(SlotRecord.from_stored, data["records"])}
             if self._count < data["journal"]:
                 raise ValueError(
-                    f"it expects {data['journal']} lines of journal.jsonl, whose end is missing ({self._count})"
+                    f"it expects {data['journal']} lines of {HubPaths.journal}, whose end is missing ({self._count})"
                 )
             is_needed = lambda slot: slot >= state.slot or slot in records
             lines = self._index.lines(state.generation, is_needed)  # a rollback repeats slot numbers
@@ -472,7 +472,7 @@ class FileStore(Store):
         self._check_epoch()
         if rollbacks := since(rollbacks_of(manifest["state"]), self._published_generation):
             discarded.keep_state(self._folder, self._parts, rollbacks[-1].generation)
-        write_whole(self._folder / STATE, [with_checksum(manifest)])
+        write_whole(HubPaths(self._folder).state, [with_checksum(manifest)])
         discarded.discard_milestones(self._folder, rollbacks)
         self._published_generation = generation_of(manifest["state"])
         kept = {entry["file"] for entry in manifest["files"].values()}

@@ -14,6 +14,7 @@ from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer import safetensors_io
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.offload import mapped_copy
+from torchtitan_diloco.store.folder import ANY_STEP, MILESTONES
 
 CHECKSUM = "xxh3_128"
 PINNED = "workers"
@@ -73,13 +74,13 @@ class TensorFiles:
 
     def keep_pinned(self, names: Collection[str]) -> None:
         """Remove the pinned files of every milestone not in ``names``."""
-        for path in self._pinned.glob("step-*"):
+        for path in self._pinned.glob(ANY_STEP):
             if path.name not in names:
                 shutil.rmtree(path, ignore_errors=True)
 
     @property
     def _pinned(self) -> Path:
-        return self._folder.parent / milestones.FOLDER / PINNED
+        return self._folder.parent / MILESTONES / PINNED
 
 
 def checksum(tensor: torch.Tensor) -> str:

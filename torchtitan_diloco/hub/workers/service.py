@@ -26,7 +26,7 @@ from torchtitan_diloco.hub.core.backend import replay_result
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.auth import ISLANDS, Access
 from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, STATUS, member_of, serve_chunk
-from torchtitan_diloco.hub.storage.result_files import FOLDER, ResultFiles
+from torchtitan_diloco.hub.storage.result_files import ResultFiles
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.net.auth_tokens import digest as hashed
 from torchtitan_diloco.net.errors import Busy, RequestError
@@ -44,6 +44,7 @@ from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.registry import OUTER, installed
 from torchtitan_diloco.outer.state import FragmentState, OuterStep, OuterStepResult
+from torchtitan_diloco.store.folder import HubPaths
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +116,7 @@ class WorkerService:
         """Store tensors in ``folder``. ``secret`` authenticates the coordinator, ``access`` the islands. Raises OSError."""
         self._run_id, self._access, self._parts = run_id, access, TensorFiles(folder)
         self._coordinator = Access({COORDINATOR: hashed(secret)})
-        self._results = ResultFiles(folder.parent / FOLDER)
+        self._results = ResultFiles(HubPaths(folder.parent).results)
         self._held = WorkerState("")
         self._merging = ThreadPoolExecutor(1, thread_name_prefix="merge")
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="disk")

@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.commit_marker import DELETED, UNFINISHED, complete_checkpoints
+from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints
 from torchtitan_diloco.checkpoint.disk_space import little_space
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.folder import DELETED, UNFINISHED
 
 CHECK_S = 120.0
 

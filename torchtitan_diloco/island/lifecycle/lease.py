@@ -17,6 +17,7 @@ from pathlib import Path
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.events import write_json
 from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.folder import IslandPaths
 
 BEAT_S = 5.0
 STALE_S = 30.0
@@ -25,9 +26,6 @@ STALE_S = 30.0
 SAVE_S = 120.0
 """Seconds that a holder has to save after being asked to leave, before its lease is taken over."""
 
-LEASE = "lease.json"
-LEAVE = "leave"
-"""File next to the lease that names the incarnation asked to leave."""
 OVER = "TORCHTITAN_DILOCO_OVER"
 """Environment variable naming an incarnation whose Slurm job ended. It may still run if Slurm lost the node."""
 
@@ -56,7 +54,7 @@ class Holder:
 
     def __str__(self) -> str:
         if self is UNREADABLE:
-            return f"an unknown process, since {LEASE} cannot be read"
+            return f"an unknown process, since {IslandPaths.lease} cannot be read"
         job = f", Slurm job {self.job}" if self.job else ""
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.since))
         return f"process {self.pid} on {self.host}{job}, since {since}"
@@ -83,7 +81,7 @@ class Lease:
         stale_s: float = STALE_S,
         save_s: float = SAVE_S,
     ) -> None:
-        self._path = folder / LEASE
+        self._path = IslandPaths(folder).lease
         self._island = island
         self._lost, self._leave = lost, leave
         self._beat_s, self._stale_s, self._save_s = beat_s, stale_s, save_s
@@ -154,7 +152,7 @@ class Lease:
             f"island {self._island} is held by {holder}, which is still running although Slurm has ended that job; "
             f"waiting at most {self._save_s:g} s for it to save and leave"
         )
-        note = self._path.with_name(LEAVE)
+        note = self._path.with_name(IslandPaths.leave)
         note.write_text(holder.incarnation)
         deadline = time.monotonic() + self._save_s
         while (now := self._holder()) is not None and not self._is_dead(now) and time.monotonic() < deadline:
@@ -163,7 +161,7 @@ class Lease:
 
     def _is_asked_to_leave(self) -> bool:
         try:
-            return self._path.with_name(LEAVE).read_text() == self._mine.incarnation
+            return self._path.with_name(IslandPaths.leave).read_text() == self._mine.incarnation
         except OSError:
             return False
 
@@ -198,7 +196,7 @@ class Lease:
 
 def outlives_its_job(folder: Path) -> bool:
     """Return whether an incarnation of the island still runs on this machine after its Slurm job ended."""
-    holder = _read(folder / LEASE)
+    holder = _read(IslandPaths(folder).lease)
     if holder is None or holder.incarnation != os.environ.get(OVER):
         return False
     return holder.place == _place() and holder.born == _start_ticks(holder.pid)

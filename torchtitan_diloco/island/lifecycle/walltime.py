@@ -18,6 +18,7 @@ from torchtitan_diloco.errors import JobTooShort, UserError
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.process import LAUNCHER_PID
 from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.units import size
 
 logger = logging.getLogger(__name__)
@@ -87,7 +88,7 @@ class Walltime:
         self._flush_s, self._longest_flush_s = 0.0, left / 20  # for uploading unsent progress after the save
         # Jobs that have only waited may have pushed the latest steps far back.
         for nbytes in (EARLIER_BYTES, 16 * EARLIER_BYTES, 256 * EARLIER_BYTES):
-            for event in EventTail(folder / "events.jsonl", nbytes).read():
+            for event in EventTail(IslandPaths(folder).events, nbytes).read():
                 self.learn(event)
             if self._step.seconds:
                 break

@@ -16,8 +16,8 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.heartbeats import heartbeat
 from torchtitan_diloco.observe.stacks import LOOK_S as STACKS_S
-from torchtitan_diloco.observe.stacks import REQUEST
 from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.folder import IslandPaths
 
 logger = logging.getLogger(__name__)
 
@@ -91,7 +91,7 @@ def watched(flag: DrainFlag, limit_s: float, folder: Path, trace: Trace) -> Iter
 
 def tell(silent_s: float, folder: Path, trace: Trace) -> None:
     """Make all ranks dump their stacks, and report the stall."""
-    (folder / REQUEST).touch()
+    IslandPaths(folder).dump_stacks.touch()
     words = (
         f"training has stalled for {silent_s:.0f} s (island.stuck_after_s), so this island exits; a restart resumes "
         f"from its newest checkpoint, and {folder}/logs/stacks-rank-*.txt show each rank's stack"

@@ -19,9 +19,7 @@ from torchtitan_diloco.launcher.server import Kind, LocalServer
 from torchtitan_diloco.launcher.signals import StopRequests
 from torchtitan_diloco.launcher.supervisor import Island, Phase, Supervisor
 from torchtitan_diloco.observe.goodput import InjectedFault
-from torchtitan_diloco.observe.injection import INJECT
-
-RECORD = "chaos.jsonl"
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
 
 
 @dataclass(slots=True)
@@ -71,7 +69,7 @@ class FaultInjector:
             ]
             # Each writes its log to the island's folder.
             kind = Kind("wire", command, "--bind", "transport.urls")
-            self._wires[island] = LocalServer(folder / f"island-{island}", kind, (RUN_ID, "chaos"))
+            self._wires[island] = LocalServer(folder / island_name(island), kind, (RUN_ID, "chaos"))
         return self._wires[island].address
 
     def begin(self, supervisor: Supervisor, server: LocalServer | None, tell: Callable[[str], None]) -> None:
@@ -151,7 +149,7 @@ class FaultInjector:
             wire.signal(on)
             return lambda: wire.signal(off)
         if fault.kind == "nan":
-            (island.folder / INJECT).write_text("nan\n")
+            IslandPaths(island.folder).inject.write_text("nan\n")
             return _nothing
         workers = island.child.workers()
         if fault.kind == "kill":
@@ -184,7 +182,7 @@ class FaultInjector:
             self._stop.receive()
 
     def _write(self, entry: dict[str, object]) -> None:
-        with Lines(self._folder / RECORD) as file:
+        with Lines(RunPaths(self._folder).chaos_faults) as file:
             file.write(json.dumps(entry) + "\n")
 
 

@@ -18,8 +18,8 @@ from torchtitan_diloco import __version__
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.paths import cache_folder
+from torchtitan_diloco.store.folder import IslandPaths
 
-NAME = "events.summary"
 EDGE_BYTES = 1 << 16
 """The bytes that are compared at each end of the summarized part of a log."""
 _CHECKSUM_BYTES = 16
@@ -64,7 +64,7 @@ def store_summary(path: Path, log: BinaryIO, builder: SummaryBuilder, length: in
 def _place(path: Path, builder: SummaryBuilder, beside_log: bool) -> Path:
     """Raises RuntimeError if the user has no home folder."""
     if beside_log:
-        return path.with_name(NAME)
+        return path.with_name(IslandPaths.summary)
     name = xxhash.xxh3_128_hexdigest(os.fsencode(path.resolve()))
     return cache_folder() / "summaries" / f"{name}-{builder.points}"
 

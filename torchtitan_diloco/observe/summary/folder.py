@@ -17,14 +17,8 @@ from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.island_log import IslandLog
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run, Summary
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
-from torchtitan_diloco.observe.summary.stored import (
-    LIGHTHOUSE_ALERT,
-    Received,
-    by_island,
-    load_hub_report,
-    load_hub_state,
-    load_reports,
-)
+from torchtitan_diloco.observe.summary.stored import Received, load_hub_report, load_hub_state, load_reports
+from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths
 
 PARALLEL_BYTES = 32 << 20
 PROCESSES = 4
@@ -45,7 +39,7 @@ class RunFolder:
         """Return the run, which is valid until the next call. Raises UserError."""
         try:
             self._update()
-            stored, now = load_reports(self._path) | load_reports(self._path / "syncer"), self._now()
+            stored, now = load_reports(self._path) | load_reports(RunPaths(self._path).hub), self._now()
             for i, log in self._logs.items():
                 # The hub's copy may have the history of a log that the island has lost.
                 report = log.report(now)
@@ -54,24 +48,24 @@ class RunFolder:
         except OSError as error:
             raise UserError(f"{error.filename or self._path} cannot be read: {error.strerror}") from None
         path = self._path.resolve()
-        named = path.parent if path.name == "syncer" and not self._logs else path
+        named = path.parent if path.name == RunPaths.hub and not self._logs else path
         run = Run(os.fsencode(named.name).decode(errors="replace"), islands)
-        run.hub = load_hub_report(self._path / "syncer", now) or load_hub_report(self._path, now)
-        run.hub_state = load_hub_state(self._path / "syncer", now) or load_hub_state(self._path, now)
+        run.hub = load_hub_report(RunPaths(self._path).hub, now) or load_hub_report(self._path, now)
+        run.hub_state = load_hub_state(RunPaths(self._path).hub, now) or load_hub_state(self._path, now)
         with suppress(OSError):
-            run.lighthouse_alert = (self._path / LIGHTHOUSE_ALERT).read_text(errors="replace")
+            run.lighthouse_alert = RunPaths(self._path).lighthouse_alert.read_text(errors="replace")
         run.expect()
         self._add_configuration(run)
         apply_rollbacks(run, requested_rollbacks(self._path))
         mark_retired(run)
         mark_unmerged(run)
         if not run.islands:
-            raise NotARun(f"{self._path} has no island-N/events.jsonl; {self._remedy()}")
+            raise NotARun(f"{self._path} has no {ANY_ISLAND.events}; {self._remedy()}")
         return run
 
     def _awaited(self, now: float) -> Iterator[tuple[int, IslandReport]]:
         """Yield the islands that were submitted here, and whose first job has not written an event."""
-        for island, folder in by_island(self._path):
+        for island, folder in RunPaths(self._path).island_folders().items():
             chain = read_chain(folder)
             if island not in self._logs and chain.at:
                 is_paused = is_chain_stopped(folder)
@@ -83,7 +77,7 @@ class RunFolder:
     def _remedy(self) -> str:
         if os.path.exists(self._path):
             for parent in self._path.resolve().parents[:3]:
-                if any(by_island(parent)):
+                if RunPaths(parent).island_folders():
                     return f"give the run's folder, {parent}"
         elif re.fullmatch(r"[^/]+:\d+", str(self._path)):
             return f"for a hub, write http://{self._path} or https://{self._path}"
@@ -92,8 +86,8 @@ class RunFolder:
     def _update(self) -> None:
         logs = self._logs = {
             island: self._logs.get(island) or IslandLog(folder, island, self._points)
-            for island, folder in by_island(self._path)
-            if (folder / "events.jsonl").exists()
+            for island, folder in RunPaths(self._path).island_folders().items()
+            if IslandPaths(folder).events.exists()
         }
         for log in logs.values():
             log.resume()
@@ -108,7 +102,7 @@ class RunFolder:
     def _add_configuration(self, run: Run) -> None:
         """Fill in what the events of older versions lack. Only `run` writes config.toml, so it is optional."""
         with suppress(OSError, ValueError, LookupError, TypeError):
-            config = tomllib.loads((self._path / "config.toml").read_text("utf-8-sig"))
+            config = tomllib.loads(RunPaths(self._path).config.read_text("utf-8-sig"))
             run.expect(int(config["semi_sync"]["num_islands"]))
             sites = {table["id"]: str(table.get("site", "")) for table in config.get("islands", ())}
             for island, report in run.islands.items():

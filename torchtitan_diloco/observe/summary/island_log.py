@@ -9,10 +9,12 @@ from msgspec.structs import replace
 
 from torchtitan_diloco.observe.chain_record import ChainRecord, is_chain_stopped, read_chain
 from torchtitan_diloco.observe.reading import complete_length
+from torchtitan_diloco.observe.rollback_requests import requested_generation
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.cache import load_summary, store_summary
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport
 from torchtitan_diloco.observe.summary.records import decode
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_of
 
 BLOCK = 128 << 10  # bytes decoded at once, which holds the GIL
 STORE_BYTES = 1 << 20
@@ -30,7 +32,7 @@ class IslandLog:
     """
 
     def __init__(self, folder: Path, island: int, points: int = POINTS, is_own: bool = False) -> None:
-        self.path = folder / "events.jsonl"
+        self.path = IslandPaths(folder).events
         self._island, self._points = island, points
         self._is_own = is_own
         self._first_line: bytes | None = None
@@ -117,7 +119,7 @@ class IslandLog:
         """Return the report as seen from another machine. Raises OSError."""
         alive, file_age_s = None, max(0.0, now - self.path.stat().st_mtime)
         with suppress(FileNotFoundError):
-            alive = now - self.path.with_name("lease.json").stat().st_mtime < LEASE_S
+            alive = now - self.path.with_name(IslandPaths.lease).stat().st_mtime < LEASE_S
         # A live island's file time is right even if its clock is not. Any other file may be a copy.
         quiet_s = file_age_s if alive else self.quiet_s(now) or file_age_s
         chain = self._chain
@@ -128,3 +130,13 @@ class IslandLog:
             report.summary = replace(self.summary, state="stopped", reason="submitted again", alerts={})
             report.queued_s = max(1.0, now - chain.at)
         return report
+
+
+def has_pending_request(island: Path) -> bool:
+    """Return whether the island in this folder has yet to follow a request for a rollback in its run folder."""
+    if not (requested := requested_generation(RunPaths.of_island(island).path)):
+        return False
+    log = IslandLog(island, island_of(island) or 0)
+    with suppress(FileNotFoundError):  # the island has not started
+        log.update()
+    return max(log.summary.rollbacks, default=0) < requested

@@ -1,8 +1,6 @@
 """The hub's own report and state, and its copies of the islands' reports with one file per island."""
 
 import logging
-import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import TypeVar
 
@@ -12,13 +10,11 @@ from msgspec.structs import replace
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.observe.summary.earlier_logs import earlier_logs, joined
 from torchtitan_diloco.observe.summary.model import HubReport, HubState, IslandReport, Summary
+from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.store.migrations import events as migrations
 
 logger = logging.getLogger(__name__)
 
-REPORTS, HUB_REPORT, HUB_STATE = "reports", "hub.json", "run.json"
-LIGHTHOUSE_ALERT = "lighthouse.alert"
-"""The file in a run's folder in which the Lighthouse names a thread that has failed."""
 
 T = TypeVar("T")
 
@@ -46,14 +42,14 @@ class Received(msgspec.Struct):
 
 def save_report(hub_folder: Path, island: int, received: Received) -> None:
     """Raises OSError."""
-    (hub_folder / REPORTS).mkdir(exist_ok=True)
-    write_whole(hub_folder / REPORTS / f"island-{island}.json", [msgspec.json.encode(received)])
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).island_report(island), [msgspec.json.encode(received)])
 
 
 def load_reports(hub_folder: Path) -> dict[int, Received]:
     """Return the readable reports by island."""
     found = {}
-    for island, path in by_island(hub_folder / REPORTS, ".json"):
+    for island, path in HubPaths(hub_folder).island_reports().items():
         try:
             found[island] = msgspec.json.decode(path.read_bytes(), type=Received)
         except (OSError, ValueError) as error:
@@ -66,13 +62,13 @@ def load_reports(hub_folder: Path) -> dict[int, Received]:
 
 def save_hub_report(hub_folder: Path, report: HubReport) -> None:
     """Raises OSError."""
-    (hub_folder / REPORTS).mkdir(exist_ok=True)
-    write_whole(hub_folder / REPORTS / HUB_REPORT, [msgspec.json.encode(report)])
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).own_report, [msgspec.json.encode(report)])
 
 
 def load_hub_report(hub_folder: Path, now: float | None = None) -> HubReport | None:
     """Return the report if there is a readable one. With ``now``, the age of its merge is brought up to date."""
-    report = _load(hub_folder / REPORTS / HUB_REPORT, HubReport)
+    report = _load(HubPaths(hub_folder).own_report, HubReport)
     if report is not None and now is not None and report.merge_age_s is not None:
         report.merge_age_s += max(0.0, now - report.at)
     return report
@@ -80,13 +76,13 @@ def load_hub_report(hub_folder: Path, now: float | None = None) -> HubReport | N
 
 def save_hub_state(hub_folder: Path, state: HubState) -> None:
     """Raises OSError."""
-    (hub_folder / REPORTS).mkdir(exist_ok=True)
-    write_whole(hub_folder / REPORTS / HUB_STATE, [msgspec.json.encode(state)])
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).run_report, [msgspec.json.encode(state)])
 
 
 def load_hub_state(hub_folder: Path, now: float) -> HubState | None:
     """Return the state as of ``now`` if there is a readable one."""
-    state = _load(hub_folder / REPORTS / HUB_STATE, HubState)
+    state = _load(HubPaths(hub_folder).run_report, HubState)
     return state and replace(state, age_s=max(0.0, now - state.at))
 
 
@@ -98,15 +94,3 @@ def _load(path: Path, kind: type[T]) -> T | None:
     except (OSError, ValueError) as error:
         logger.warning("ignoring %s: %s", path, error)
         return None
-
-
-def by_island(folder: Path, suffix: str = "") -> Iterator[tuple[int, Path]]:
-    """Yield the id and path of each entry named island-N."""
-    for path in folder.glob(f"island-*{suffix}"):
-        if match := re.fullmatch("island-([0-9]+)", path.name.removesuffix(suffix)):
-            yield int(match[1]), path
-
-
-def island_folders(run: Path) -> dict[int, Path]:
-    """Return the islands' folders in a run folder, by id."""
-    return {island: path for island, path in sorted(by_island(run)) if path.is_dir()}

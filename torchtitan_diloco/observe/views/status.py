@@ -21,6 +21,7 @@ from torchtitan_diloco.observe.views.states import (
 )
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, filled, loss, percent
 from torchtitan_diloco.observe.views.verdict import verdict_of
+from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.units import duration
 
 COLUMNS = (
@@ -161,7 +162,7 @@ def _notes(run: Run, recent: RecentMerges) -> list[str]:
         found.append(f"no events from island {', '.join(missing)}; totals cover only the other islands")
     for island, report in run.islands.items():
         if damaged := report.summary.damaged_lines:
-            found.append(f"island {island}: skipped {damaged} damaged line(s) of events.jsonl")
+            found.append(f"island {island}: skipped {damaged} damaged line(s) of {IslandPaths.events}")
     found += dict.fromkeys(warning for one in summaries.values() for warning in one.branch_warnings)
     found += [one.lasting_stall for one in summaries.values() if one.lasting_stall]
     for island, one in summaries.items():

@@ -16,6 +16,7 @@ from torchtitan_diloco.sites.load import Profile, load_site
 from torchtitan_diloco.sites.schema import Site
 from torchtitan_diloco.starting.draft import Draft
 from torchtitan_diloco.starting.inputs import Inputs
+from torchtitan_diloco.store.folder import island_name
 
 HUB_PORT = 29520
 TOKEN = "run.token"
@@ -106,7 +107,7 @@ def _nodes_for(gpus: float, site: Site) -> int:
 
 
 def _spool(island: int) -> str:
-    return f"{SPOOL}/island-{island}"
+    return f"{SPOOL}/{island_name(island)}"
 
 
 def _url(host: str, scheme: str, usual_port: int) -> str:

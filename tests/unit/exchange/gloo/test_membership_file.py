@@ -3,9 +3,10 @@
 import pytest
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.gloo.membership_file import FILE, MembershipFile
+from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
 from torchtitan_diloco.outer.rollback import standing
 from torchtitan_diloco.outer.saved_membership import SavedMembership
+from torchtitan_diloco.store.folder import IslandPaths
 
 STORED = (
     b'{"format":1,"membership":{"term":0,"islands":{"0":{"version":1,"standing":0,"site":"lumi"},'
@@ -16,7 +17,7 @@ STORED = (
 def test_format_1_is_written_and_read(tmp_path):
     saved = SavedMembership().admit(0, "lumi").admit(1).remove(1, 640)
     MembershipFile(tmp_path).write(saved)
-    assert (tmp_path / FILE).read_bytes() == STORED
+    assert (tmp_path / IslandPaths.membership).read_bytes() == STORED
     assert MembershipFile(tmp_path).read() == saved
 
 
@@ -24,7 +25,7 @@ def test_format_1_is_written_and_read(tmp_path):
     "content", [b"", STORED[:60], b"\xff\0", b'{"format":1}', STORED.replace(b":2", b":-2")]
 )
 def test_a_damaged_file_makes_nobody_a_member(tmp_path, content, caplog):
-    (tmp_path / FILE).write_bytes(content)
+    (tmp_path / IslandPaths.membership).write_bytes(content)
     file = MembershipFile(tmp_path)
     assert not file.read().members and file.is_damaged
     assert "is damaged" in caplog.text
@@ -37,7 +38,7 @@ def test_the_standing_after_a_rollback_is_kept_exactly(tmp_path):
 
 
 def test_a_newer_format_is_refused(tmp_path):
-    (tmp_path / FILE).write_text('{"format": 2}')
+    (tmp_path / IslandPaths.membership).write_text('{"format": 2}')
     with pytest.raises(UserError, match="upgrade"):
         MembershipFile(tmp_path).read()
 

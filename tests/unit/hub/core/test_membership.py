@@ -7,10 +7,11 @@ import pytest
 from tests.helpers.hub_requests import Clock
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
-from torchtitan_diloco.hub.storage.incarnations import FILE, IncarnationLog
+from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
 from torchtitan_diloco.hub.storage.store import Fenced, FileStore
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.store.folder import HubPaths
 
 OLD, NEW = Member(0, "old"), Member(0, "new")
 
@@ -121,6 +122,6 @@ def test_a_hub_that_is_restarted_still_knows_who_was_replaced(tmp_path: Path, cl
 
 def test_a_damaged_list_of_starts_is_named_with_the_remedy(tmp_path: Path) -> None:
     for content in ("{", "[1]", '{"0": 5}'):
-        (tmp_path / FILE).write_text(content)
-        with pytest.raises(UserError, match=f"{FILE} is damaged; remove it"):
+        (tmp_path / HubPaths.incarnations).write_text(content)
+        with pytest.raises(UserError, match=f"{HubPaths.incarnations} is damaged; remove it"):
             IncarnationLog(tmp_path)

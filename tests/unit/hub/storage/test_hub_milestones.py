@@ -9,7 +9,6 @@ import torch
 
 from tests.helpers.hub_requests import Clock, a_run, commit
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.checkpoint.milestones import FINAL
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
@@ -17,6 +16,7 @@ from torchtitan_diloco.hub.storage import milestones
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.store import FileStore, Snapshot
 from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
+from torchtitan_diloco.store.folder import StepPaths
 
 
 def start(folder, **disk):
@@ -71,12 +71,12 @@ def test_the_final_milestone_outlives_a_longer_run(tmp_path, is_old):
     store.close()
     final = store.milestones()[-1]
     if is_old:  # releases before 1.0 did not mark it
-        (final.path / FINAL).unlink()
+        (final.path / StepPaths.final).unlink()
     store, hub = restart()
     train(hub, 60)
     store.close()
     found = store.milestones()
-    assert [one.step for one in found if (one.path / FINAL).exists()] == [8, 60]
+    assert [one.step for one in found if (one.path / StepPaths.final).exists()] == [8, 60]
     assert len(found) == 4 and found[0].outer == final.outer
 
 

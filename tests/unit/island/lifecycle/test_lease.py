@@ -16,7 +16,8 @@ import pytest
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import durable
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.lifecycle.lease import LEASE, OVER, Lease, LeaseHeld
+from torchtitan_diloco.island.lifecycle.lease import OVER, Lease, LeaseHeld
+from torchtitan_diloco.store.folder import IslandPaths
 
 NEVER = 60.0
 
@@ -41,7 +42,7 @@ def lease(
 
 
 def holder(folder: Path) -> dict[str, object]:
-    return dict(json.loads((folder / LEASE).read_bytes()))
+    return dict(json.loads((folder / IslandPaths.lease).read_bytes()))
 
 
 def elsewhere(folder: Path, **changes: object) -> None:
@@ -55,9 +56,9 @@ def elsewhere(folder: Path, **changes: object) -> None:
         "folder": "1:1",
     }
     whole = {**with_job, "job": "815", "since": 1.7e9, "beats": 0, **changes}
-    unfinished = folder / f"{LEASE}.theirs"
+    unfinished = folder / f"{IslandPaths.lease}.theirs"
     unfinished.write_text(json.dumps(whole))
-    unfinished.replace(folder / LEASE)
+    unfinished.replace(folder / IslandPaths.lease)
 
 
 def test_a_released_lease_is_removed_and_can_be_acquired_immediately(
@@ -110,7 +111,7 @@ NOBODY = "an unknown process, since lease.json cannot be read"
     "change, who",
     [
         (lambda folder: None, THEIRS),
-        (lambda folder: (folder / LEASE).write_text('{"incarnation": "th'), NOBODY),
+        (lambda folder: (folder / IslandPaths.lease).write_text('{"incarnation": "th'), NOBODY),
         (lambda folder: elsewhere(folder, since="yesterday"), NOBODY),
         (lambda folder: elsewhere(folder, since=1e300), NOBODY),
     ],
@@ -151,7 +152,7 @@ def test_a_zombie_holds_nothing(tmp_path: Path) -> None:
     assert child.stdin is not None
     born = Path(f"/proc/{child.pid}/stat").read_text().rpartition(")")[2].split()[19]
     theirs = {**asdict(mine._mine), "incarnation": "theirs", "pid": child.pid, "born": born}
-    (tmp_path / LEASE).write_text(json.dumps(theirs))
+    (tmp_path / IslandPaths.lease).write_text(json.dumps(theirs))
     with pytest.raises(LeaseHeld):
         lease(tmp_path, "second").take(never)
     child.kill()
@@ -180,12 +181,12 @@ def test_a_lease_that_cannot_be_read_for_a_moment_is_not_lost(tmp_path: Path) ->
     lost: list[str] = []
     mine = lease(tmp_path, "mine", lost.append)
     mine.take(never)
-    kept = (tmp_path / LEASE).read_bytes()
-    (tmp_path / LEASE).rename(tmp_path / "kept")
-    (tmp_path / LEASE).mkdir()  # reading it fails
+    kept = (tmp_path / IslandPaths.lease).read_bytes()
+    (tmp_path / IslandPaths.lease).rename(tmp_path / "kept")
+    (tmp_path / IslandPaths.lease).mkdir()  # reading it fails
     time.sleep(0.3)
-    (tmp_path / LEASE).rmdir()
-    (tmp_path / LEASE).write_bytes(kept)
+    (tmp_path / IslandPaths.lease).rmdir()
+    (tmp_path / IslandPaths.lease).write_bytes(kept)
     time.sleep(0.3)
     assert lost == []
     (tmp_path / "kept").unlink()
@@ -210,7 +211,7 @@ def test_after_a_crash_on_this_machine_nobody_waits(tmp_path: Path, reused: bool
     left = holder(tmp_path)
     assert left["incarnation"] == "crashed" and left["born"]
     if reused:
-        (tmp_path / LEASE).write_text(json.dumps({**left, "pid": 1}))
+        (tmp_path / IslandPaths.lease).write_text(json.dumps({**left, "pid": 1}))
     mine = lease(tmp_path, "mine")
     mine.take(never)
     assert holder(tmp_path)["incarnation"] == "mine"
@@ -293,9 +294,9 @@ def test_a_heartbeat_written_despite_an_io_error_keeps_the_lease(
 def test_a_folder_that_is_taken_away_gets_its_lease_back(tmp_path: Path) -> None:
     mine = lease(tmp_path, "mine")
     mine.take(never)
-    (tmp_path / LEASE).unlink()
+    (tmp_path / IslandPaths.lease).unlink()
     end = time.monotonic() + HANG_S
-    while not (tmp_path / LEASE).exists():
+    while not (tmp_path / IslandPaths.lease).exists():
         assert time.monotonic() < end
         time.sleep(0.01)
     mine.release()

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from torchtitan_diloco.launcher.chaos.injector import RECORD, FaultInjector
+from torchtitan_diloco.launcher.chaos.injector import FaultInjector
 from torchtitan_diloco.launcher.chaos.plan import Fault, Plan
 from torchtitan_diloco.launcher.signals import StopRequests
 from torchtitan_diloco.launcher.supervisor import Island, Phase
-from torchtitan_diloco.observe.injection import INJECT
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 
 class Process:
@@ -129,7 +129,7 @@ def test_what_was_brought_is_lifted(tmp_path: Path, kind: Any, on: str, off: str
     assert stage.child(0).process.done == [on]
     stage.at(1006.0)
     assert stage.child(0).process.done == [on, off]
-    lines = [json.loads(line) for line in (tmp_path / RECORD).read_text().splitlines()]
+    lines = [json.loads(line) for line in (tmp_path / RunPaths.chaos_faults).read_text().splitlines()]
     assert [(line["t"], line.get("over", False)) for line in lines] == [(1001.0, False), (1006.0, True)]
 
 
@@ -137,7 +137,9 @@ def test_a_nan_is_asked_for_in_the_islands_folder(tmp_path: Path) -> None:
     stage = Stage(tmp_path, Fault(1.0, "nan", 1, 2.0))
     stage.at(1000.0)
     stage.at(1001.0)
-    assert (stage.islands[1].folder / INJECT).exists() and not (stage.islands[0].folder / INJECT).exists()
+    assert (stage.islands[1].folder / IslandPaths.inject).exists() and not (
+        stage.islands[0].folder / IslandPaths.inject
+    ).exists()
 
 
 def test_the_rendezvous_server_is_killed_for_as_long_as_the_plan_specifies(tmp_path: Path) -> None:

@@ -16,8 +16,7 @@ from torchtitan_diloco.island.routing import Shards
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.rollback import generation_of
-
-FILE = "restored.json"
+from torchtitan_diloco.store.folder import IslandPaths
 
 Fate = Literal["merged", "kept", "lost"]
 """A saved delta is already in the run's anchor, or returns to the island's unsent progress, or is dropped."""
@@ -125,7 +124,7 @@ class SavedProgress:
     """
 
     def __init__(self, folder: Path | None) -> None:
-        self._path = folder and folder / FILE
+        self._path = folder and IslandPaths(folder).restored
         self._record = _Restored(0, 0, [])
         self.deltas: list[SavedDelta] | None = None
         self.tensors: dict[str, torch.Tensor] = {}

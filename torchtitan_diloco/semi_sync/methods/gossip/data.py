@@ -6,10 +6,11 @@ import math
 from typing import Any
 
 from torchtitan_diloco.data.auditing.entries import committed_ends
-from torchtitan_diloco.data.auditing.ledger import LEDGER, ranges, read_ledger
+from torchtitan_diloco.data.auditing.ledger import ranges, read_ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.data_assignment import lasting_share
 from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.store.folder import IslandPaths
 
 
 class FixedShards:
@@ -91,7 +92,7 @@ class FixedShards:
         lineage = self.lineage
         positions = dict(self.positions)
         folder = self._setup.trace.folder
-        entries = read_ledger(folder / LEDGER)[0] if self._ledger and folder else ()
+        entries = read_ledger(IslandPaths(folder).ledger)[0] if self._ledger and folder else ()
         for entry in entries:
             if entry["kind"] == "head" and entry["slot"] <= before:
                 lineage = entry["lineage"]
