@@ -7,17 +7,15 @@ from copy import deepcopy
 from dataclasses import fields
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import (
-    LONGEST_SEQUENCE,
-    recorded_settings,
-    resumed_checkpoint,
-    resumed_record,
-)
+from torchtitan_diloco.checkpoint.model_record import BOS, LONGEST_SEQUENCE
+from torchtitan_diloco.config.dump import drop_unwritable
 from torchtitan_diloco.config.hf_config import chosen_rope
 from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values
+from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
@@ -49,7 +47,6 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     require_supported(resolved.config)
     cpu.install()
     from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-    from torchtitan_diloco.checkpoint.model_record import BOS
     from torchtitan_diloco.config.validation.consistency import (
         agreement,
         corpus_agreement,
@@ -251,3 +248,21 @@ def _open_corpora(config: RunConfig) -> dict[str, Any]:
                 path,
             )
     return corpora
+
+
+def recorded_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the sections from which ``export`` and ``eval`` rebuild the model, its fragments and its held-out data."""
+    from torchtitan_diloco.data.reading.framing import trains_with_bos
+    from torchtitan_diloco.data.tokens.listing import only_token_files
+
+    sections = ("model", "training", "data", "validation", "semi_sync", "lr_scheduler")
+    settings = {
+        "pretokenized": only_token_files(config),
+        BOS: trains_with_bos(config),
+        "job": {"base": config.job.base},
+        "optimizer": {"lr": config.optimizer.lr},  # a branch compares it with its own
+        "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
+        **{name: as_data(getattr(config, name)) for name in sections},
+    }
+    drop_unwritable(settings, config)
+    return settings

@@ -3,9 +3,9 @@
 from copy import deepcopy
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.model_record import resumed_record
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
+from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.validation.budget import COOLDOWN
 from torchtitan_diloco.errors import Absent, UserError
 

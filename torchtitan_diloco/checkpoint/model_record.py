@@ -7,26 +7,17 @@ Commands use this module, so it does not import torch.
 import json
 import re
 import zlib
-from collections.abc import Iterable
-from copy import deepcopy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import xxhash
 
-from torchtitan_diloco.checkpoint.commit_marker import Files, complete_checkpoints
-from torchtitan_diloco.config.dump import drop_unwritable, shown
-from torchtitan_diloco.config.folders import island_folder
-from torchtitan_diloco.config.schema.diloco import DataConfig
-from torchtitan_diloco.config.schema.fields import as_data, put
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.checkpoint.commit_marker import Files
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.identity import Identity
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.store.migrations.defaults import resolved_choices
 from torchtitan_diloco.store.migrations.model_record import migrate_record_settings
 
 AVERAGED = "averaged.json"
@@ -50,7 +41,7 @@ class ModelRecord:
 
     Attributes:
         identity: The values that are compared; see ``outer.identity``.
-        settings: See `recorded_settings`; empty if the trainer was not configured from a TOML file.
+        settings: See ``configure.recorded_settings``; empty if the trainer was not configured from a TOML file.
         tokenizer: The content of the tokenizer's files, by name.
     """
 
@@ -119,83 +110,6 @@ class ModelRecord:
         if wrong := [name for name in record.tokenizer if name in folders or not _FILE_NAME.fullmatch(name)]:
             raise ValueError(f"{wrong[0]!r} is not the name of a tokenizer's file")
         return record
-
-    def config(self, folder: Path, given: RunConfig | None = None) -> RunConfig:
-        """Return the configuration of the model in ``folder``. The data and its validation may be ``given``."""
-        if not self.settings:
-            return given or RunConfig()
-        trained = msgspec.convert(self.settings, RunConfig)
-        trained.model.hf_assets_path = str(StepPaths(folder).tokenizer)
-        for key, value in resolved_choices(self.settings).items():
-            put(trained, key, value)
-        if given is None:
-            return trained
-        config = replace(deepcopy(given), model=trained.model, semi_sync=trained.semi_sync)
-        config.job.base = trained.job.base
-        config.parallelism.expert_parallel_comm_backend = trained.parallelism.expert_parallel_comm_backend
-        return config
-
-
-def recorded_settings(config: RunConfig) -> dict[str, Any]:
-    """Return the sections from which ``export`` and ``eval`` rebuild the model, its fragments and its held-out data."""
-    from torchtitan_diloco.data.reading.framing import trains_with_bos
-    from torchtitan_diloco.data.tokens.listing import only_token_files
-
-    sections = ("model", "training", "data", "validation", "semi_sync", "lr_scheduler")
-    settings = {
-        "pretokenized": only_token_files(config),
-        BOS: trains_with_bos(config),
-        "job": {"base": config.job.base},
-        "optimizer": {"lr": config.optimizer.lr},  # a branch compares it with its own
-        "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
-        **{name: as_data(getattr(config, name)) for name in sections},
-    }
-    drop_unwritable(settings, config)
-    return settings
-
-
-def trained_with_bos(record: ModelRecord | None, config: RunConfig) -> bool | None:
-    """Return whether a model's training documents began with BOS; None if that is unknown or there is no such token.
-
-    If the record does not say, its sources are examined, or those of ``config`` if they have moved.
-    """
-    from torchtitan_diloco.data.reading.framing import trains_with_bos
-
-    if record and BOS in record.settings:
-        recorded: bool | None = record.settings[BOS]
-        return recorded
-    if record and "data" in record.settings:
-        as_trained = replace(config, data=msgspec.convert(record.settings["data"], DataConfig))
-        found = trains_with_bos(as_trained)
-        if found is not None or not as_trained.data.sources:
-            return found
-    return trains_with_bos(config)
-
-
-def resumed_record(config: RunConfig) -> ModelRecord | None:
-    """Return the record of the island's newest checkpoint, without the tokenizer. None means that it has no checkpoint.
-
-    The record of a checkpoint of an earlier release is empty.
-    """
-    found = resumed_checkpoint(config)
-    return found[1] if found else None
-
-
-def resumed_checkpoint(config: RunConfig) -> tuple[Path, ModelRecord] | None:
-    """Like `resumed_record`, with the checkpoint's folder."""
-    if not config.checkpoint.enable:
-        return None
-    for path, marker in complete_checkpoints(island_folder(config) / config.checkpoint.folder):
-        try:
-            record = ModelRecord.read(path, marker.files, "checkpoint.folder", tokenizer=False)
-        except UserError:  # the island will report this checkpoint, and resume from an earlier one
-            continue
-        return path, record or ModelRecord({})
-    return None
-
-
-def describe_changes(names: Iterable[str], trained: Identity, now: Identity) -> str:
-    return "; ".join(f"{name} was {shown(trained[name])} and is {shown(now[name])}" for name in names)
 
 
 def _checksum(content: dict[str, Any]) -> str:

@@ -12,6 +12,7 @@ from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, shown, show
 from torchtitan_diloco.cli.sources import is_run_file, run_folders
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stored_defaults import trained_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths, StepPaths
@@ -123,7 +124,9 @@ def select(
     chosen = newest(run, config, island, step, hub)
     if not has_file:
         record = chosen.record(tokenizer=False)
-        config = record.config(chosen.folder) if record and record.settings else run_config(run, file)
+        config = (
+            trained_config(record, chosen.folder) if record and record.settings else run_config(run, file)
+        )
         if config.semi_sync.traits.standalone:  # --island must choose among several
             chosen = newest(run, config, island, step, hub)
     if average:

@@ -1,5 +1,6 @@
 """Writes a resolved configuration as TOML, for the run folder."""
 
+from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from functools import reduce
@@ -12,6 +13,7 @@ from torchtitan_diloco.config.parsing.values import WrongValue, check_value
 from torchtitan_diloco.config.schema.fields import get, keys, kinds
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.outer.identity import Identity
 from torchtitan_diloco.outer.plugin_options import is_option
 
 ABSENT = "none"
@@ -95,3 +97,8 @@ def shown(value: Any) -> str:
         }
         return f"{{{', '.join(f'{name} = {shown(held)}' for name, held in explicit.items())}}}"
     return f'"{value}"' if isinstance(value, str) else str(value)
+
+
+def describe_changes(names: Iterable[str], trained: Identity, now: Identity) -> str:
+    """Say how the named values of a model's identity have changed."""
+    return "; ".join(f"{name} was {shown(trained[name])} and is {shown(now[name])}" for name in names)

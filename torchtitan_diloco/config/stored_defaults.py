@@ -1,22 +1,30 @@
-"""Find the defaults that a run began with, in what it has stored on this machine.
+"""Find the settings and the defaults that a run began with, in what it has stored on this machine.
 
-They are kept with the model: in each checkpoint's record, and in the hub's state. A site that has neither gets them when
-it joins.
+They are kept with the model: in each checkpoint's record, and in the hub's state. A site that has neither gets the
+defaults when it joins.
 """
 
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
+from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name
 from torchtitan_diloco.store.hub_terms import stored_terms
-from torchtitan_diloco.store.migrations.defaults import defaults_of
+from torchtitan_diloco.store.migrations.defaults import defaults_of, resolved_choices
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.checkpoint.model_record import ModelRecord
 
 _OF_WEIGHTS = ("model.flavor_version", "data.held_out_from", "data.sources.bos")
 """The defaults that say what the weights were trained as. A run that loads only weights inherits these."""
@@ -30,6 +38,47 @@ _UNREADABLE = (OSError, ValueError, KeyError, TypeError, AttributeError, UserErr
 """The job reports damage when it loads the folder."""
 
 Values = dict[str, Any]
+
+
+def trained_config(record: "ModelRecord", folder: Path, given: RunConfig | None = None) -> RunConfig:
+    """Return the configuration of the recorded model in ``folder``. The data and its validation may be ``given``."""
+    if not record.settings:
+        return given or RunConfig()
+    trained = msgspec.convert(record.settings, RunConfig)
+    trained.model.hf_assets_path = str(StepPaths(folder).tokenizer)
+    for key, value in resolved_choices(record.settings).items():
+        put(trained, key, value)
+    if given is None:
+        return trained
+    config = replace(deepcopy(given), model=trained.model, semi_sync=trained.semi_sync)
+    config.job.base = trained.job.base
+    config.parallelism.expert_parallel_comm_backend = trained.parallelism.expert_parallel_comm_backend
+    return config
+
+
+def resumed_record(config: RunConfig) -> "ModelRecord | None":
+    """Return the record of the island's newest checkpoint, without the tokenizer. None means that it has no checkpoint.
+
+    The record of a checkpoint of an earlier release is empty.
+    """
+    found = resumed_checkpoint(config)
+    return found[1] if found else None
+
+
+def resumed_checkpoint(config: RunConfig) -> "tuple[Path, ModelRecord] | None":
+    """Like `resumed_record`, with the checkpoint's folder."""
+    from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints
+    from torchtitan_diloco.checkpoint.model_record import ModelRecord
+
+    if not config.checkpoint.enable:
+        return None
+    for path, marker in complete_checkpoints(island_folder(config) / config.checkpoint.folder):
+        try:
+            record = ModelRecord.read(path, marker.files, "checkpoint.folder", tokenizer=False)
+        except UserError:  # the island will report this checkpoint, and resume from an earlier one
+            continue
+        return path, record or ModelRecord({})
+    return None
 
 
 def own_defaults(islands: Sequence[RunConfig]) -> RunDefaults | None:

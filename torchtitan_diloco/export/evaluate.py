@@ -9,7 +9,6 @@ from typing import Any
 import torch.distributed.checkpoint as dcp
 
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
-from torchtitan_diloco.checkpoint.model_record import trained_with_bos
 from torchtitan_diloco.config.own_tokenizer import lacks_tokenizer_files, own_tokenizer
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
@@ -20,7 +19,7 @@ from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
-from torchtitan_diloco.export.trained import TrainedModel
+from torchtitan_diloco.export.trained import TrainedModel, trained_with_bos
 from torchtitan_diloco.observe.scores import Score, mixture_score
 from torchtitan_diloco.outer.amendments import WEIGHTS
 from torchtitan_diloco.outer.leases import run_positions

@@ -5,12 +5,11 @@ from itertools import islice, takewhile
 import torch
 
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.model_record import trained_with_bos
 from torchtitan_diloco.config.own_tokenizer import own_tokenizer
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
-from torchtitan_diloco.export.trained import TrainedModel
+from torchtitan_diloco.export.trained import TrainedModel, trained_with_bos
 from torchtitan_diloco.titan.generate_catalog import base_config
 from torchtitan_diloco.titan.scoring import Scorer
 

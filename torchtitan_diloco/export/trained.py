@@ -6,20 +6,21 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.model_record import (
-    LONGEST_SEQUENCE,
-    ModelRecord,
-    describe_changes,
-    trained_with_bos,
-)
+from torchtitan_diloco.checkpoint.model_record import BOS, LONGEST_SEQUENCE, ModelRecord
+from torchtitan_diloco.config.dump import describe_changes
 from torchtitan_diloco.config.own_tokenizer import own_tokenizer
+from torchtitan_diloco.config.schema.diloco import DataConfig
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS, Shape
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.stored_defaults import trained_config
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.context_length import longest_sequence
+from torchtitan_diloco.data.reading.framing import trains_with_bos
 from torchtitan_diloco.data.tokens.listing import only_token_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint
@@ -59,7 +60,7 @@ class TrainedModel:
         """Build the model. Raises UserError if that differs from the trained one, as after a change of its code."""
         record, hub = checkpoint.record(), checkpoint.milestone and checkpoint.milestone.hub
         identity = record.identity if record else identity_in(hub["spec"]["settings"]) if hub else {}
-        config = record.config(checkpoint.folder, given) if record else given
+        config = trained_config(record, checkpoint.folder, given) if record else given
         model = BlankModel(config)
         if identity and (names := changed(identity, now := architecture(model.spec) | tokenizer_of(config))):
             remedy = (
@@ -177,6 +178,22 @@ class TrainedModel:
         return [
             f"the trained model is used, not the configuration's: {describe_changes(names, self.identity, now)}"
         ]
+
+
+def trained_with_bos(record: ModelRecord | None, config: RunConfig) -> bool | None:
+    """Return whether a model's training documents began with BOS; None if that is unknown or there is no such token.
+
+    If the record does not say, its sources are examined, or those of ``config`` if they have moved.
+    """
+    if record and BOS in record.settings:
+        recorded: bool | None = record.settings[BOS]
+        return recorded
+    if record and "data" in record.settings:
+        as_trained = replace(config, data=msgspec.convert(record.settings["data"], DataConfig))
+        found = trains_with_bos(as_trained)
+        if found is not None or not as_trained.data.sources:
+            return found
+    return trains_with_bos(config)
 
 
 def tokenizer_of(config: RunConfig) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_checkpoint
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.rollbacks import newest_request, read_snapshot
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
@@ -22,6 +22,7 @@ from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.stored_defaults import resumed_checkpoint
 from torchtitan_diloco.config.validation.consistency import (
     agreed_settings,
     corpus_agreement,

@@ -14,7 +14,7 @@ from torchtitan_diloco.checkpoint.initial_tensors import (
     match_safetensors,
     require_step,
 )
-from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_record
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.titan_02 import DATA_RESTARTS, is_titan_02
 from torchtitan_diloco.checkpoint.weight_files import (
     INDEX,
@@ -29,6 +29,7 @@ from torchtitan_diloco.config.hf_config import chosen_rope
 from torchtitan_diloco.config.hf_fields import fields_of
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.branch import model_changes, rate_jump
 from torchtitan_diloco.findings.expected_tensors import hf_tensors, titan_tensors

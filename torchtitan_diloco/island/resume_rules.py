@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import describe_changes
+from torchtitan_diloco.config.dump import describe_changes
 from torchtitan_diloco.data.reading.streams import Source, check_streams
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.budget import AgreedBudget

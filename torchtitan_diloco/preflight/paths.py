@@ -12,6 +12,7 @@ from torchtitan_diloco.config.own_tokenizer import lacks_tokenizer_files
 from torchtitan_diloco.config.schema.catalog import own_component
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
+from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.errors import os_reason
 from torchtitan_diloco.paths import nearest_there
@@ -124,7 +125,6 @@ def _initial_checkpoint(config: RunConfig, path: str) -> Probe:
     """Look for the files only, since every node does so. The findings on the first node read their headers."""
 
     def look(until: float) -> list[Row]:
-        from torchtitan_diloco.checkpoint.model_record import resumed_record
         from torchtitan_diloco.checkpoint.weight_files import require_checkpoint
 
         if resumed_record(config):

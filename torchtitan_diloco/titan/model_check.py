@@ -8,9 +8,11 @@ from typing import Any
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.checkpoint.commit_marker import Files
-from torchtitan_diloco.checkpoint.model_record import ModelRecord, describe_changes, resumed_record
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
+from torchtitan_diloco.config.dump import describe_changes
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.data.preparing.tokenizer import read_tokenizer_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import how_to_restore, require_same_model

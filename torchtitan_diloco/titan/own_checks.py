@@ -7,12 +7,12 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.checkpoint.model_record import resumed_record
 from torchtitan_diloco.config.own_loader import SETTING, needs_parts
 from torchtitan_diloco.config.own_tokenizer import own_tokenizer
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.defaults import Source
 from torchtitan_diloco.titan.lr_schedule import require_lambda_schedule

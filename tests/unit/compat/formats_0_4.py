@@ -20,6 +20,7 @@ from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
+from torchtitan_diloco.config.stored_defaults import trained_config
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.alert_push import AlertPush
 from torchtitan_diloco.net.auth_tokens import read_token, read_token_table
@@ -172,7 +173,7 @@ def model_records() -> dict[str, Any]:
     return {
         place: {
             "identity": record.identity,
-            "model": asdict(record.config(Path()).model),
+            "model": asdict(trained_config(record, Path()).model),
             "tokenizer": {name: hashlib.sha256(data).hexdigest() for name, data in record.tokenizer.items()},
         }
         for place, record in records.items()

@@ -11,8 +11,7 @@ from tests.helpers import held_out_run, tiny
 from tests.helpers.chats import save_style
 from tests.helpers.held_out_run import evaluate, validations, write_run
 from tests.helpers.token_files import write_folder
-from torchtitan_diloco import cli
-from torchtitan_diloco.checkpoint import model_record
+from torchtitan_diloco import cli, configure
 from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.preparing.prepare import prepare
 
@@ -64,7 +63,7 @@ def test_an_earlier_record_is_completed_from_the_corpus_or_gives_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with monkeypatch.context() as earlier:
-        earlier.setattr(model_record, "BOS", "unknown to this release")
+        earlier.setattr(configure, "BOS", "unknown to this release")
         run = train(tmp_path, bos=False)
     assert prompt_start(run) == [] and "does not record" not in "".join(capsys.readouterr())
     shutil.rmtree(run / "web")

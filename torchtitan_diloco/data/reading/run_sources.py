@@ -7,9 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
-from torchtitan_diloco.checkpoint.model_record import ModelRecord, resumed_record
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided
 from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.data.reading.samples import Identities, keep_open, reopen
