@@ -15,7 +15,7 @@ from typing import Any, Self
 import xxhash
 
 from torchtitan_diloco.durable import sync, write_whole
-from torchtitan_diloco.store.folder import DELETED, UNFINISHED, StepPaths, step_folders, step_of
+from torchtitan_diloco.store.folder import DELETED, StepPaths, step_folders, step_of
 
 PIECE = 1 << 22  # bytes
 FORMAT = 1
@@ -161,7 +161,7 @@ def incomplete(folder: Path, files: Files) -> str:
 def checkpoints(folder: Path) -> list[Found]:
     """List the checkpoints in a folder, newest first, followed by incomplete ones."""
     found = []
-    for path in (*step_folders(folder), *step_folders(folder, UNFINISHED)):
+    for path in step_folders(folder, with_unfinished=True):
         if path.is_dir():
             try:
                 found.append(Found(path, read_marker(path)))

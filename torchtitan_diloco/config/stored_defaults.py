@@ -19,7 +19,7 @@ from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name
+from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name, island_of
 from torchtitan_diloco.store.hub_terms import stored_terms
 from torchtitan_diloco.store.migrations.defaults import defaults_of, resolved_choices
 
@@ -114,7 +114,8 @@ def at_site(config: RunConfig, folder: Path) -> Values:
 def _island_folders(own: Path) -> Iterator[Path]:
     yield own
     with suppress(*_UNREADABLE):
-        yield from (other for other in RunPaths.of_island(own).island_folders().values() if other != own)
+        if island_of(own) is not None:
+            yield from (other for other in RunPaths(own.parent).island_folders().values() if other != own)
 
 
 def _in_folder(config: RunConfig, folder: Path) -> Values:

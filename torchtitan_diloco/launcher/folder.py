@@ -179,11 +179,8 @@ class RunFolder:
         Commands such as `export` read these files, so they must not describe settings that the islands have refused.
         """
         began = self._now()
-        files = {
-            path: path.read_bytes()
-            for path in (self._paths.config, self._paths.launch_record)
-            if path.is_file()
-        }
+        paths = (self._paths.config, self._paths.launch_record)
+        files = {path: path.read_bytes() for path in paths if path.is_file()}
         try:
             yield
         except UserError:

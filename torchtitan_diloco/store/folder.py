@@ -28,7 +28,10 @@ from typing import Self, overload
 MILESTONES = "milestones"
 """The subfolder of the hub's folder, and of an island's checkpoint folder, that holds the milestones."""
 DISCARDED = "discarded"
-"""The subfolder beside checkpoints, milestones or the hub's state for those of abandoned histories."""
+"""The subfolder beside checkpoints, milestones or the hub's state for those of abandoned histories.
+
+Only a full disk prunes its checkpoints. Of its milestones, only those of an overtaking are deleted.
+"""
 UNFINISHED = "unfinished-"
 """The prefix of a step's folder while it is being written."""
 DELETED = "deleted-"
@@ -327,9 +330,10 @@ def step_of(path: Path) -> int:
     return int(path.name.rpartition("-")[2])
 
 
-def step_folders(folder: Path, prefix: str = "") -> list[Path]:
+def step_folders(folder: Path, *, with_unfinished: bool = False) -> list[Path]:
     """List the checkpoints or milestones in a folder by rising step, without reading them. Raises OSError."""
     paths = folder.iterdir() if folder.is_dir() else ()
+    prefix = f"({UNFINISHED})?" if with_unfinished else ""
     name = re.compile(prefix + step_name("[0-9]+"))
     return sorted((path for path in paths if name.fullmatch(path.name)), key=step_of)
 

@@ -9,7 +9,6 @@ import pytest
 
 from torchtitan_diloco.store import folder
 from torchtitan_diloco.store.folder import (
-    UNFINISHED,
     Entry,
     HubPaths,
     IslandPaths,
@@ -105,7 +104,8 @@ def test_steps_are_listed_by_number(tmp_path):
     for name in ("step-10", "step-9", "step-9.copy", "unfinished-step-11"):
         (tmp_path / name).mkdir()
     assert [path.name for path in step_folders(tmp_path)] == ["step-9", "step-10"]
-    assert [path.name for path in step_folders(tmp_path, UNFINISHED)] == ["unfinished-step-11"]
+    found = step_folders(tmp_path, with_unfinished=True)
+    assert [path.name for path in found] == ["step-9", "step-10", "unfinished-step-11"]
 
 
 def test_the_hubs_own_reports_are_no_islands(tmp_path):

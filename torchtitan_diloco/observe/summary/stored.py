@@ -15,7 +15,6 @@ from torchtitan_diloco.store.migrations import events as migrations
 
 logger = logging.getLogger(__name__)
 
-
 T = TypeVar("T")
 
 
