@@ -1,4 +1,4 @@
-"""Process helpers: fast imports, and termination of children when their parent exits.
+"""Start child processes, tie them to their parent, and end them with their descendants.
 
 The parent-death signal and orphan adoption exist only on Linux. Elsewhere these calls do nothing, and callers rely on their
 own cleanup.
@@ -7,19 +7,146 @@ own cleanup.
 import ctypes
 import gc
 import os
-import signal as signals
+import signal
+import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import IO
+from weakref import WeakValueDictionary
+
+import psutil
 
 LAUNCHER_PID = "TORCHTITAN_DILOCO_LAUNCHER_PID"
 """Environment variable with the launcher's pid, which must be an ancestor of every process it started."""
+KILL_WAIT_S = 3.0
+"""Limit of a wait for killed processes. One that is stuck in the kernel exits only when its call returns."""
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
 # Loaded at import and not at first use: between fork and exec nothing may be looked up or allocated by dlopen.
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
+_started: WeakValueDictionary[int, "Child"] = WeakValueDictionary()
+
+
+class Child(subprocess.Popen[bytes]):
+    """A child process that can be ended together with its descendants."""
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        *,
+        stdin: IO[bytes] | int = subprocess.DEVNULL,
+        stdout: IO[bytes] | int | None = None,
+        stderr: IO[bytes] | int | None = None,
+        env: Mapping[str, str] | None = None,
+        cwd: Path | None = None,
+        pass_fds: Collection[int] = (),
+        own_session: bool = False,
+        parent_death_signal: int | None = None,
+        ignored_signals: Collection[int] = (),
+    ) -> None:
+        """Start the command. The other arguments are those of ``Popen``. Raises OSError.
+
+        Args:
+            own_session: Keep the terminal's signals from the child, and let ``kill_tree`` find its orphans.
+            parent_death_signal: What the child gets when the calling thread ends.
+            ignored_signals: What the child ignores from its start.
+
+        The last two run Python code between fork and exec, where a lock of another thread could block it. The child of
+        a trainer, a hub or a notebook therefore calls ``die_with_parent`` itself.
+        """
+        set_up = None
+        if parent_death_signal is not None or ignored_signals:
+            set_up = partial(_set_up_signals, os.getpid(), parent_death_signal, ignored_signals)
+        super().__init__(
+            command,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            env=env,
+            cwd=cwd,
+            pass_fds=pass_fds,
+            start_new_session=own_session,
+            preexec_fn=set_up,
+        )
+        _started[self.pid] = self
+
+    def signal_group(self, number: int) -> None:
+        """Signal the process group that the child leads, if any. The group may outlive the child."""
+        is_pid_reused = self.poll() is not None and psutil.pid_exists(self.pid)
+        if not is_pid_reused:
+            with suppress(ProcessLookupError, PermissionError):  # no member is left that we may signal
+                os.killpg(self.pid, number)
+
+    def stop(self, grace_s: float | None) -> int | None:
+        """Send SIGTERM to the child alone, wait for its exit, kill what is left of its tree, and close its pipes.
+
+        Returns:
+            The exit code, or None if the child was killed because it took longer than ``grace_s``.
+        """
+        self.terminate()
+        for output in filter(None, (self.stdout, self.stderr)):
+            output.close()  # a full pipe would keep the child from exiting
+        code = self.wait_at_most(grace_s)
+        self.kill_tree()
+        if self.stdin is not None:  # last, because some children take its end for a second request to stop
+            with suppress(BrokenPipeError):  # the child has not read all of it
+                self.stdin.close()
+        return code
+
+    def kill_tree(self) -> None:
+        """Kill the child, its descendants and its process group, and wait briefly for their end."""
+        descendants = children_of(self.pid, recursive=True) if self.poll() is None else []
+        self.signal_group(signal.SIGKILL)
+        self.kill()
+        kill_all(descendants)
+        self.wait_at_most(KILL_WAIT_S)
+
+    def wait_at_most(self, timeout_s: float | None) -> int | None:
+        """Return the exit code, or None if the child is still running after ``timeout_s``."""
+        try:
+            return self.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            return None
+
+
+def _set_up_signals(parent: int, parent_death_signal: int | None, ignored: Collection[int]) -> None:
+    if parent_death_signal is not None:
+        die_with_parent(parent_death_signal, parent)
+    for number in ignored:
+        signal.signal(number, signal.SIG_IGN)
+
+
+def children_of(pid: int, *, recursive: bool = False) -> list[psutil.Process]:
+    try:
+        found: list[psutil.Process] = psutil.Process(pid).children(recursive=recursive)
+    except psutil.NoSuchProcess:
+        return []
+    return found
+
+
+def kill_all(processes: Sequence[psutil.Process]) -> None:
+    """Kill the processes, and wait briefly for their end. psutil leaves a reused pid alone."""
+    for process in processes:
+        with suppress(psutil.NoSuchProcess, psutil.AccessDenied):  # it has ended, or runs under sudo
+            process.kill()
+    deadline = time.monotonic() + KILL_WAIT_S
+    while any(map(_is_alive, processes)) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    psutil.wait_procs(processes, timeout=0)  # reaps those that this process has adopted
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    """A zombie has ended once its last thread has. A container's first process may never reap it."""
+    try:
+        return bool(process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1)
+    except psutil.NoSuchProcess:
+        return False
 
 
 @contextmanager
@@ -36,24 +163,24 @@ def quick_imports() -> Iterator[None]:
         gc.enable()
 
 
-def die_with_parent(signal: int = signals.SIGKILL, parent: int | None = None) -> None:
-    """Have the kernel send `signal` to this process when its parent's thread that started it ends.
+def die_with_parent(number: int = signal.SIGKILL, parent: int | None = None) -> None:
+    """Have the kernel send signal `number` to this process when its parent's thread that started it ends.
 
     The setting survives exec and is not inherited by forks, so every level of a process tree calls this itself.
     A parent that died before the call would go unnoticed; that race is closed by comparing the parent afterwards
     with `parent` (a pid; by default the parent at entry) and, where `LAUNCHER_PID` is in the environment, by
-    looking for that process among the ancestors. If either is gone the process sends `signal` to itself.
+    looking for that process among the ancestors. If either is gone the process sends the signal to itself.
 
     Raises OSError where the kernel refuses. Source: prctl(2), PR_SET_PDEATHSIG.
     """
     if _libc is None:
         return
     expected = os.getppid() if parent is None else parent
-    _prctl(_PR_SET_PDEATHSIG, int(signal))
+    _prctl(_PR_SET_PDEATHSIG, int(number))
     launcher = os.environ.get(LAUNCHER_PID)
     orphaned = os.getppid() != expected or (launcher is not None and not _descends_from(int(launcher)))
     if orphaned:
-        os.kill(os.getpid(), signal)
+        os.kill(os.getpid(), number)
 
 
 def adopt_orphans() -> None:
@@ -63,6 +190,15 @@ def adopt_orphans() -> None:
     """
     if _libc is not None:
         _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def reap_orphans() -> None:
+    """Reap the adopted orphans that have ended. A ``Child`` keeps its exit code for its owner."""
+    for process in children_of(os.getpid()):
+        child = _started.get(process.pid)
+        if child is None or child.returncode is not None:
+            with suppress(ChildProcessError):  # another thread has reaped it
+                os.waitpid(process.pid, os.WNOHANG)
 
 
 def _prctl(option: int, value: int) -> None:

@@ -2,12 +2,12 @@
 
 import os
 import shutil
-import signal
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from typing import IO, NamedTuple
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.process import Child
 
 
 class CommandResult(NamedTuple):
@@ -37,32 +37,32 @@ def run_command(
     *,
     text: str = "",
     output: IO[bytes] | int | None = None,
-    on_start: Callable[[int], None] = lambda pid: None,
+    on_start: Callable[[Child], None] = lambda child: None,
 ) -> CommandResult:
     """Block until the command has ended.
 
     Args:
-        timeout: The name and the value of the setting after which the command's whole process group is killed.
+        timeout: The name and the value of the setting after which the command and its descendants are killed.
         text: Its standard input.
         output: Receives its standard output and standard error.
-        on_start: Gets its process id, which is also that of its process group.
+        on_start: Gets its process, which leads a process group.
     """
     setting, timeout_s = timeout
     try:
-        with subprocess.Popen(
+        with Child(
             [program_of(command), *command[1:]],
             stdin=subprocess.PIPE,
             stdout=output,
             stderr=output,
             env=environment,
-            start_new_session=True,
+            own_session=True,
         ) as process:
             try:
-                on_start(process.pid)
+                on_start(process)
                 process.communicate(text.encode(), timeout_s)
             finally:
-                if process.returncode is None:
-                    os.killpg(process.pid, signal.SIGKILL)
+                if process.returncode is None:  # a command that has ended may leave work in the background
+                    process.kill_tree()
     except subprocess.TimeoutExpired:
         return CommandResult(f"was killed after {timeout_s:g} s ({setting})")
     except (OSError, ValueError) as error:  # whose text may quote a secret argument

@@ -19,6 +19,7 @@ from typing import Any
 from torchtitan_diloco.api.plugins import declare_plugins
 from torchtitan_diloco.api.progress import Output
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.process import Child
 
 RUNNING = "TORCHTITAN_DILOCO_API_TASKS"
 """Environment variable that lists the tasks of a process's ancestors."""
@@ -51,18 +52,17 @@ def call(
             "PYTHONIOENCODING": "utf-8",
         }
         environment.pop("FORCE_COLOR", None)  # Jupyter sets it, and Rich would then draw for a terminal
-        with subprocess.Popen(
+        child = Child(
             [sys.executable, "-m", "torchtitan_diloco.api.worker", task, folder, str(os.getpid())],
-            stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env=environment,
-            start_new_session=True,  # an interrupt must arrive once, and only if it is meant for this thread
-        ) as child:
-            try:
-                output = _follow(child, quiet=quiet, stop=stop)
-            finally:
-                child.terminate()  # does nothing after its exit
+            own_session=True,  # an interrupt must arrive once, and only if it is meant for this thread
+        )
+        try:
+            output = _follow(child, quiet=quiet, stop=stop)
+        finally:
+            child.stop(grace_s=None)
         try:
             reply = json.loads(Path(folder, "reply.json").read_bytes())
         except (FileNotFoundError, ValueError):
@@ -74,7 +74,7 @@ def call(
     return reply["result"], output
 
 
-def _follow(child: subprocess.Popen[bytes], *, quiet: bool, stop: Event | None) -> str:
+def _follow(child: Child, *, quiet: bool, stop: Event | None) -> str:
     """Print the child's output until it exits, and return the last lines. Pass on requests to stop."""
     assert child.stdout is not None
     lines: deque[str] = deque(maxlen=KEPT_LINES)

@@ -29,6 +29,7 @@ from torchtitan_diloco.config.schema.milestones import MilestonesConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.events import MILESTONE_COMMAND
+from torchtitan_diloco.process import Child
 from torchtitan_diloco.runtime import report_only, start_thread, threading, time
 from torchtitan_diloco.user_command import CommandResult, program_of, run_command
 
@@ -118,7 +119,7 @@ class MilestoneCommand:
         if by_hand and (stored is None or stored.failure or has_discarded):
             self._progress.done = min(self._progress.done, times[-2:][0])
         self._reported = ""
-        self._pid: int | None = None
+        self._child: Child | None = None
         self._is_closed = threading.Event()
         self._is_finishing = threading.Event()
         self._thread = start_thread("milestone-command", self._follow, on_failure=report_only)
@@ -148,9 +149,8 @@ class MilestoneCommand:
             self._publisher.report("; ".join(filter(None, [self._progress.failure, left])))
 
     def _kill(self) -> None:
-        if (pid := self._pid) is not None:
-            with suppress(OSError):
-                os.killpg(pid, signal.SIGKILL)
+        if (child := self._child) is not None:
+            child.kill_tree()
 
     def _must_stop(self) -> bool:
         return self._is_closed.is_set() or bool(self._publisher.is_stopping())
@@ -255,18 +255,18 @@ class MilestoneCommand:
         except OSError as error:
             return CommandResult(f"cannot be started ({error.strerror})")
         finally:
-            self._pid = None
+            self._child = None
             is_over.set()
             watcher.join()
 
-    def _started(self, pid: int) -> None:
+    def _started(self, child: Child) -> None:
         """Make the command the first to give up the CPU, and the first that Linux kills if memory runs out."""
-        self._pid = pid
+        self._child = child
         if self._is_closed.is_set():
             self._kill()
         with suppress(OSError):
-            os.setpriority(os.PRIO_PGRP, pid, 19)
-            Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
+            os.setpriority(os.PRIO_PGRP, child.pid, 19)
+            Path(f"/proc/{child.pid}/oom_score_adj").write_text("1000")
 
     def _save(self) -> None:
         """Write the progress, unless another process has written its own since. That one is then adopted."""

@@ -6,11 +6,8 @@
 import logging
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from torchtitan_diloco.config.folders import hub_folder
@@ -18,7 +15,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
 from torchtitan_diloco.hub.heartbeat import PIPE, SHOW_STACKS, HeartbeatMonitor
 from torchtitan_diloco.net.port_file import write_port
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.process import Child
 
 logger = logging.getLogger(__name__)
 
@@ -110,13 +107,12 @@ def _run_once(
     reader, writer = os.pipe()
     with open(reader, "rb"), open(writer, "wb"):
         # In a session of its own, the hub gets one signal for Ctrl-C. A second one could interrupt its save.
-        hub = subprocess.Popen(
+        hub = Child(
             command,
-            stdin=subprocess.DEVNULL,
             env=os.environ | {PIPE: str(writer)},
             pass_fds=[writer],
-            start_new_session=True,
-            preexec_fn=partial(die_with_parent, signal.SIGTERM, os.getpid()),
+            own_session=True,
+            parent_death_signal=signal.SIGTERM,
         )
         try:
             logger.info("started the %s as process %d", name, hub.pid)
@@ -125,16 +121,13 @@ def _run_once(
                 _kill_frozen(hub, f"the {name} {frozen}", on_failure)
                 return -signal.SIGKILL, f"the {name} was frozen"
         finally:
-            hub.terminate()
-            hub.wait()
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(hub.pid, signal.SIGKILL)  # children of a killed hub could hold its ports and locks
+            hub.stop(grace_s=None)  # children of a killed hub could hold its ports and locks
     code = hub.returncode
     return code, f"the {name} exited with {code}" if code >= 0 else f"the {name} was killed by signal {-code}"
 
 
 def _watch(
-    hub: subprocess.Popen[bytes],
+    hub: Child,
     monitor: HeartbeatMonitor,
     should_stop: Callable[[], bool],
     on_listening: Callable[[int], None],
@@ -155,14 +148,12 @@ def _watch(
     return ""
 
 
-def _kill_frozen(hub: subprocess.Popen[bytes], how: str, on_failure: Callable[[str], None]) -> None:
+def _kill_frozen(hub: Child, how: str, on_failure: Callable[[str], None]) -> None:
     logger.error("%s (hub.freeze_timeout_s); killing process %d", how, hub.pid)
     hub.send_signal(SHOW_STACKS)
     time.sleep(5 * POLL_S)
     hub.kill()
-    try:
-        hub.wait(KILL_S)
-    except subprocess.TimeoutExpired:
+    if hub.wait_at_most(KILL_S) is None:
         why = f"process {hub.pid} is frozen and cannot be killed, as when a file system hangs"
         logger.error("%s", why)
         on_failure(why)

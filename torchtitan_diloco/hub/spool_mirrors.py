@@ -2,18 +2,17 @@
 
 import hashlib
 import logging
-import os
 import re
-import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.diloco import HubConfig, MirrorConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.process import Child
 from torchtitan_diloco.runtime import report_only, start_thread
 from torchtitan_diloco.standalone import mirror
 from torchtitan_diloco.units import duration
@@ -112,16 +111,9 @@ def _supervise(entry: MirrorConfig, spool: Path, stop: threading.Event) -> None:
         stop.wait(RESTART_S)
 
 
-def _run(command: Sequence[str], stop: threading.Event) -> int:
+def _run(command: Sequence[str], stop: threading.Event) -> int | None:
     """Run a mirror until it ends or ``stop`` is set, and return its exit code. Raises OSError."""
-    with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as process:
-        while process.poll() is None and not stop.wait(POLL_S):
-            pass
-        process.terminate()
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(STOP_S)
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(
-                process.pid, signal.SIGKILL
-            )  # the transfer of a killed mirror would race with the next one's
-    return process.returncode
+    child = Child(command, stdin=subprocess.PIPE, own_session=True)
+    while child.poll() is None and not stop.wait(POLL_S):
+        pass
+    return child.stop(STOP_S)  # the transfer of a killed mirror would race with the next one's

@@ -39,7 +39,7 @@ from torchtitan_diloco.launcher.command import (
 from torchtitan_diloco.launcher.devices import Gpus, describe, divide, visible_gpus
 from torchtitan_diloco.launcher.display import AlertFeed, View, make_console, print_closing, say
 from torchtitan_diloco.launcher.folder import CONFIG, DataIdentity, RunFolder, run_record
-from torchtitan_diloco.launcher.processes import Child, own_children, sweep
+from torchtitan_diloco.launcher.processes import LoggedChild, sweep
 from torchtitan_diloco.launcher.rendezvous import rendezvous_of
 from torchtitan_diloco.launcher.resume import Decision, Plan, decide, require_same_data
 from torchtitan_diloco.launcher.server import LocalServer, is_loopback
@@ -52,7 +52,7 @@ from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.slots import own_steps
-from torchtitan_diloco.process import adopt_orphans
+from torchtitan_diloco.process import adopt_orphans, children_of
 
 DEVICE_DEFAULTS = ("training.mixed_precision_param", "compile.enable")
 """Settings that the trainer adapts to the device unless the user sets them."""
@@ -163,7 +163,7 @@ def launch(request: Request, edges: Dependencies) -> int:
         KeyboardInterrupt: A stop signal arrived before launch, leaving no files. A later signal drains the run.
     """
     config, stop = request.config, edges.stop
-    callers_children = own_children()
+    callers_children = children_of(os.getpid())
     stop.check()
     findings.require_no_errors(request.check(findings.RUN.only_stopping()))
     gpus = divide(visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl")
@@ -281,7 +281,7 @@ def _supervise(
     # The islands of a local server share the account's token, whatever the file names for the clusters.
     token = ("--transport.token_file", "") if server is not None else ()
 
-    def start(island: Island) -> Child:
+    def start(island: Island) -> LoggedChild:
         own = companion.route(island.number, address, folder) if companion is not None else address
         incarnation = Launch(
             island=island.number,
@@ -298,7 +298,7 @@ def _supervise(
             total_ranks=sum(request.ranks.values()),
             loopback_only=not address or is_loopback(address),
         )
-        return Child(
+        return LoggedChild(
             edges.command(incarnation),
             environment=environment,
             log=island.folder / "logs" / f"{island.incarnation}.log",

@@ -1,18 +1,16 @@
 """Run a Lighthouse or hub for a local run, as a child process on a free port."""
 
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_diloco.address import split_address
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.launcher.folder import CONFIG
-from torchtitan_diloco.launcher.processes import Child
+from torchtitan_diloco.launcher.processes import LoggedChild
 from torchtitan_diloco.net.reachability import host_and_port, why_unreachable
 from torchtitan_diloco.process import LAUNCHER_PID
 
@@ -119,20 +117,12 @@ class LocalServer:
 
     def signal(self, number: int) -> None:
         """Signal the server, if it is running, but not its children."""
-        if self._child.poll() is None:
-            os.kill(self._child.pid, number)
+        self._child.send_signal(number)
 
     def stop(self) -> str | None:
         """Stop the server gracefully, or kill it after a timeout. Return a warning if its state may be unsaved."""
         ran = self._child.poll() is None
-        if ran:
-            with suppress(ProcessLookupError):
-                os.kill(self._child.pid, signal.SIGTERM)  # its children must exit after it
-        deadline = self._now() + STOP_WAIT_S
-        while self._child.poll() is None and self._now() < deadline:
-            time.sleep(0.02)
-        code = self._child.poll()
-        self._child.kill_tree()
+        code = self._child.stop(STOP_WAIT_S)
         self._port_file.unlink(missing_ok=True)  # left by a restart
         if code == 0 or not ran or not self._kind.saves:
             return None
@@ -146,12 +136,12 @@ class LocalServer:
     def _port_file(self) -> Path:
         return self._folder / f".{self._kind.name.lower()}-port.{os.getpid()}"
 
-    def _start(self, options: Sequence[str] = ()) -> Child:
+    def _start(self, options: Sequence[str] = ()) -> LoggedChild:
         mark = (_MARK, str(self._folder))
         environment = {k: v for k, v in os.environ.items() if not k.startswith("TORCHFT_")}
         environment |= {"PYTHONUNBUFFERED": "1", LAUNCHER_PID: str(os.getpid()), mark[0]: mark[1]}
         environment[self._run_id[0]] = self._run_id[1]
-        return Child(
+        return LoggedChild(
             [
                 *(sys.executable, "-m", "torchtitan_diloco", *self._kind.command, *options),
                 *(self._kind.bind, f"127.0.0.1:{self._port}", "--port-file", str(self._port_file)),

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
-from torchtitan_diloco.launcher.processes import Child
+from torchtitan_diloco.launcher.processes import LoggedChild
 from torchtitan_diloco.launcher.signals import StopRequests
 from torchtitan_diloco.observe.events import ALL_REJECTED, NO_DATA
 from torchtitan_diloco.observe.reading import (
@@ -77,7 +77,7 @@ class Island:
     """Consecutive failures without progress."""
     restart_at: float = 0.0
     launched_at: float = 0.0
-    child: Child | None = None
+    child: LoggedChild | None = None
     signalled: set[int] = field(default_factory=set)
     """Process ids that were signalled to drain."""
     held_until: float = 0.0
@@ -130,7 +130,7 @@ class Supervisor:
         self,
         islands: Sequence[Island],
         *,
-        start: Callable[[Island], Child],
+        start: Callable[[Island], LoggedChild],
         max_restarts: int,
         stop: StopRequests,
         tell: Callable[[str], None],

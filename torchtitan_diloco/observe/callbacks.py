@@ -19,7 +19,7 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.observe.reading import Event, EventTail
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.process import Child, die_with_parent
 
 logger = logging.getLogger(__name__)
 
@@ -65,13 +65,13 @@ class Callbacks:
     """The processes of one island's callbacks. They get the events that are written to ``folder`` from now on."""
 
     def __init__(self, names: Sequence[str], folder: Path) -> None:
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._processes: dict[str, Child] = {}
         log = folder.absolute() / "events.jsonl"
         for name in dict.fromkeys(names):
             try:
                 offset = log.stat().st_size if log.exists() else 0
                 command = [*_COMMAND, name, str(log), str(offset)]
-                self._processes[name] = subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0)
+                self._processes[name] = Child(command, stdin=subprocess.PIPE)
             except OSError as error:
                 logger.warning('job.callbacks: "%s" cannot be started: %s', name, error)
 
@@ -84,14 +84,11 @@ class Callbacks:
             with suppress(OSError), process.stdin:
                 process.stdin.write(b"\n")
         for name, process in self._processes.items():
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(max(0.0, deadline - time.monotonic()))
-            if process.returncode != 0:
-                why = "was too slow" if process.returncode is None else "has crashed"
+            code = process.wait_at_most(max(0.0, deadline - time.monotonic()))
+            if code != 0:
+                why = "was too slow" if code is None else "has crashed"
                 logger.warning('job.callbacks: "%s" %s, and has missed events', name, why)
-                process.kill()
-                with suppress(subprocess.TimeoutExpired):  # it may be stuck in the kernel
-                    process.wait(1.0)
+                process.kill_tree()
 
 
 def _load(name: str) -> Callable[[Event], object]:

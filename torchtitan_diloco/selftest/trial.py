@@ -2,7 +2,6 @@
 
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -15,10 +14,9 @@ import psutil
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE
-from torchtitan_diloco.launcher.processes import kill_all
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.observe.reading import EventTail
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.process import Child, children_of
 
 CONFIG = Path(assets.__file__).parent / "selftest.toml"
 
@@ -55,7 +53,7 @@ class Trial:
     environment: Mapping[str, str]
     timeout_s: float = 600.0
     config: Path = CONFIG
-    _process: subprocess.Popen[bytes] = field(init=False, repr=False)
+    _process: Child = field(init=False, repr=False)
 
     @property
     def folder(self) -> Path:
@@ -77,23 +75,18 @@ class Trial:
             *(f"--{k}={v}" for k, v in options.items()),
         ]
         with self.log.open("ab") as log:
-            self._process = subprocess.Popen(
+            self._process = Child(
                 [sys.executable, *command],
                 cwd=self.workspace,
                 env={**os.environ, "no_proxy": "127.0.0.1", **self.environment},
-                stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                preexec_fn=die_with_parent,
+                parent_death_signal=signal.SIGKILL,
             )
         try:
             yield
         finally:
-            if self._process.poll() is None:
-                descendants = psutil.Process(self._process.pid).children(recursive=True)
-                self._process.kill()
-                self._process.wait()
-                kill_all(descendants)
+            self._process.kill_tree()
 
     def run(self) -> "Trial":
         """Train to the last step."""
@@ -133,7 +126,7 @@ class Trial:
     def signal_ranks(self, island: int, number: int) -> None:
         """Signal an island's ranks and all their child processes."""
         incarnation = self.events(island, "start")[-1]["incarnation"]
-        for process in psutil.Process(self._process.pid).children(recursive=True):
+        for process in children_of(self._process.pid, recursive=True):
             with suppress(psutil.Error):
                 variables = process.environ()
                 if variables.get(INCARNATION) == incarnation and "LOCAL_RANK" in variables:

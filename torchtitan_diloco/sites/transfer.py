@@ -3,6 +3,7 @@
 Transfer hosts often have no shell, so only rsync is run on them.
 """
 
+import os
 import re
 import shlex
 import subprocess
@@ -13,8 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryFile
 
-import psutil
-
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.data.divided.index import INDEX
 from torchtitan_diloco.data.divided.parts import checked_parts
@@ -23,6 +22,7 @@ from torchtitan_diloco.data.stamp import SHARED_FOLDER
 from torchtitan_diloco.data.tokens.listing import FILE_LIST, Location, companions, find_files, is_token_source
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.paths import files_below
+from torchtitan_diloco.process import Child
 from torchtitan_diloco.sites.load import Profile
 
 TRIES, PAUSE_S = 6, 5.0
@@ -117,6 +117,7 @@ class Transfer:
     def __init__(self, files: Files, place: Place, streams: int) -> None:
         self._files, self._place, self._streams = files, place, streams
         self._stopped = threading.Event()
+        self._children: list[Child] = []
 
     def push(self, moved: Callable[[int], None]) -> None:
         """Copy missing files, resuming partial ones, and call ``moved`` with the size of each.
@@ -138,7 +139,7 @@ class Transfer:
 
     def _all(self, options: Sequence[str], on_line: Callable[[str], None]) -> None:
         """Run rsync on all files. The manifest goes last, because it marks the corpus as complete."""
-        shares, callers_children = self._files.shares(self._streams), set(psutil.Process().children())
+        shares = self._files.shares(self._streams)
         with ThreadPoolExecutor(max(1, len(shares))) as pool:
             calls = [pool.submit(self._rsync, i, names, options, on_line) for i, names in enumerate(shares)]
             try:
@@ -146,7 +147,7 @@ class Transfer:
                     call.result()
             except BaseException:  # on an error or Ctrl-C, stop the other connections
                 self._stopped.set()
-                for child in set(psutil.Process().children()) - callers_children:
+                for child in self._children:
                     child.terminate()
                 raise
         if FILE_NAME in self._files.names:
@@ -169,7 +170,7 @@ class Transfer:
             *(f"{files.root}/", f"{host}:{place.folder}{files.below}/"),
         ]
         for left in reversed(range(TRIES)):
-            code, errors = _run(command, names, on_line)
+            code, errors = self._run(command, names, on_line)
             if code == 0:
                 return
             if code not in PASSING or not left:
@@ -182,19 +183,24 @@ class Transfer:
                 return
             pause *= 2
 
-
-def _run(command: Sequence[str], names: list[str], on_line: Callable[[str], None]) -> tuple[int, str]:
-    """Run rsync and return its exit code and stderr."""
-    with TemporaryFile("w+") as given, TemporaryFile("w+") as errors:
-        given.write("\n".join(names))
-        given.seek(0)
-        try:
-            process = subprocess.Popen(command, stdin=given, stdout=subprocess.PIPE, stderr=errors, text=True)
-        except FileNotFoundError:
-            raise UserError("rsync, which makes the copy, is not installed here; install it") from None
-        assert process.stdout is not None
-        for line in process.stdout:
-            on_line(line.rstrip("\n"))
-        code = process.wait()
-        errors.seek(0)
-        return code, errors.read()
+    def _run(
+        self, command: Sequence[str], names: list[str], on_line: Callable[[str], None]
+    ) -> tuple[int, str]:
+        """Run rsync and return its exit code and stderr."""
+        with TemporaryFile() as given, TemporaryFile() as errors:
+            given.write(os.fsencode("\n".join(names)))
+            given.seek(0)
+            try:
+                child = Child(command, stdin=given, stdout=subprocess.PIPE, stderr=errors)
+            except FileNotFoundError:
+                raise UserError("rsync, which makes the copy, is not installed here; install it") from None
+            self._children.append(child)
+            assert child.stdout is not None
+            try:
+                for line in child.stdout:
+                    on_line(os.fsdecode(line).rstrip("\n"))
+                code = child.wait()
+            finally:
+                child.stop(grace_s=None)
+            errors.seek(0)
+            return code, errors.read().decode(errors="replace")

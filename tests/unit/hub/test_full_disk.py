@@ -104,17 +104,11 @@ def test_a_state_that_could_not_be_saved_is_forgotten_once_a_later_one_is(
 
 
 @pytest.mark.parametrize("code, said", [(0, False), (2, True), (None, True)])
-def test_run_reports_a_hub_that_exits_without_saving(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int | None, said: bool
-) -> None:
-    monkeypatch.setattr(local, "STOP_WAIT_S", 0.1)
-    monkeypatch.setattr(local.os, "kill", lambda pid, number: codes.insert(0, code))
-    codes: list[int | None] = [None]
+def test_run_reports_a_hub_that_exits_without_saving(tmp_path: Path, code: int | None, said: bool) -> None:
     hub = object.__new__(local.LocalServer)
     hub._folder, hub._kind = tmp_path, local.hub(tmp_path)
-    hub._now = local.time.monotonic
     hub._child = SimpleNamespace(  # type: ignore[assignment]
-        pid=0, poll=lambda: codes[0], kill_tree=lambda: None, log=tmp_path / "hub.log",
+        poll=lambda: None, stop=lambda grace_s: code, log=tmp_path / "hub.log",
         log_tail=lambda lines: "error: hub.dir: cannot write",
     )  # fmt: skip
     words = hub.stop()

@@ -8,7 +8,6 @@ import asyncio
 import logging
 import secrets
 import ssl
-import subprocess
 import time
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
@@ -54,6 +53,7 @@ from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
+from torchtitan_diloco.process import Child
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class Worker:
 
     def __init__(
         self, url: str, place: str, run_id: str, secret: str, trusted: ssl.SSLContext | bool = True, ca: str = "",
-        process: subprocess.Popen[bytes] | None = None,
+        process: Child | None = None,
     ) -> None:  # fmt: skip
         """Create the client. ``place`` is the URL prefix for islands: a port on the hub's host, or a full address."""
         self.url, self.place, self._process, self._ca = url, place, process, ca
@@ -174,12 +174,8 @@ class Worker:
     def close(self) -> None:
         self._thread_client.close()
         if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-            for pipe in (self._process.stdin, self._process.stdout):
-                if pipe is not None:
-                    with suppress(OSError):
-                        pipe.close()
+            self._process.stop(grace_s=0)
+            self._process.wait()  # it frees its port only after its memory, which can take long
 
     # ---- requests --------------------------------------------------------------------------------------------------
 

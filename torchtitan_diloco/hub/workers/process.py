@@ -8,7 +8,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.auth_tokens import hub_digests, read_secret
 from torchtitan_diloco.net.tls import check_certificate, client_context
 from torchtitan_diloco.observe.logs import log_to_stderr
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.process import Child, die_with_parent
 from torchtitan_diloco.runtime import report_only, start_thread
 
 
@@ -100,42 +100,39 @@ def start_pool(pool: PoolConfig, at: WorkerEndpoint) -> list[Worker]:
     if pool.urls:
         secret, trusted = read_secret(pool.secret), client_context(pool.ca_file)
         return [Worker(url, url, at.run_id, secret, trusted, pool.ca_file) for url in pool.urls]
-    workers: list[Worker] = []
-    children: list[Child] = []
-    try:
+    with ExitStack() as on_failure:
+        starting = []
         for k in range(pool.count):
             port = pool.first_port and pool.first_port + k
-            place = replace(at, port=port, setting=f"hub.worker_port = {pool.first_port}")
-            children.append(Child(place))
-        workers = [child.worker() for child in children]
-    finally:
-        if len(workers) < len(children):
-            for child in children:
-                child.end()
+            worker = StartingWorker(replace(at, port=port, setting=f"hub.worker_port = {pool.first_port}"))
+            on_failure.callback(worker.process.stop, grace_s=0)
+            starting.append(worker)
+        workers = [worker.client() for worker in starting]
+        on_failure.pop_all()
     return workers
 
 
-class Child:
-    """A worker that is being started."""
+class StartingWorker:
+    """A worker process of the hub that may not be listening yet."""
 
     def __init__(self, place: WorkerEndpoint) -> None:
-        self._place, self._secret = place, secrets.token_hex(32)
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", "torchtitan_diloco.hub.workers.process"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-        )  # fmt: skip
+        self._place = place
+        self._secret = secrets.token_hex(32)
+        command = [sys.executable, "-m", "torchtitan_diloco.hub.workers.process"]
+        self.process = Child(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         # Pass the secret on stdin: other users may read arguments and environment.
         startup = {"place": asdict(place), "secret": self._secret, "parent": os.getpid()}
-        assert self._process.stdin is not None
-        with suppress(OSError):
-            self._process.stdin.write(json.dumps(startup).encode() + b"\n")
-            self._process.stdin.flush()  # keep stdin open: the child exits at EOF
+        assert self.process.stdin is not None
+        with suppress(OSError):  # it has exited, which ``client`` reports
+            self.process.stdin.write(json.dumps(startup).encode() + b"\n")
+            self.process.stdin.flush()  # keep stdin open: the child exits at EOF
 
-    def worker(self) -> Worker:
-        """Wait for the child to listen and return its client. Raises UserError if startup fails."""
+    def client(self) -> Worker:
+        """Wait for the worker to listen and return its client. Raises UserError if startup fails."""
         place = self._place
-        assert self._process.stdout is not None
+        assert self.process.stdout is not None
         try:
-            reply = json.loads(self._process.stdout.readline())
+            reply = json.loads(self.process.stdout.readline())
         except ValueError:
             raise UserError("hub.workers: a worker exited during startup; see the log above") from None
         if "error" in reply:
@@ -144,13 +141,7 @@ class Child:
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(place.host, place.host)
         url = url_of(host, reply["port"], "https" if place.cert else "http")
         trusted = _pinned(place.cert) if place.cert else True
-        return Worker(
-            url, f":{reply['port']}", place.run_id, self._secret, trusted, place.cert, self._process
-        )
-
-    def end(self) -> None:
-        self._process.kill()
-        self._process.wait()
+        return Worker(url, f":{reply['port']}", place.run_id, self._secret, trusted, place.cert, self.process)
 
 
 def _pinned(cert: str) -> ssl.SSLContext:
