@@ -39,8 +39,6 @@ if __name__ == "__main__":
     rendezvous_handler_registry.register(BACKEND, LoopbackRendezvous)
     try:
         run.main()
-    except (
-        ChildFailedError,
-        SignalException,
-    ) as error:  # a stack trace would point at this file, and not at the cause
+    except (ChildFailedError, SignalException) as error:
+        # A stack trace would point at this file, and not at the cause.
         raise SystemExit(str(error)) from None
