@@ -12,6 +12,7 @@ import pytest
 
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco import process
+from torchtitan_diloco.net.http_server import http_server
 from torchtitan_diloco.process import Child, reap_orphans
 from torchtitan_diloco.user_command import run_command
 
@@ -34,7 +35,7 @@ def uses(source, name):
     return sum(ast.unparse(node).partition("[")[0] in spellings for node in used)
 
 
-@pytest.mark.parametrize("name, owner", [("subprocess.Popen", Child)])
+@pytest.mark.parametrize("name, owner", [("subprocess.Popen", Child), ("uvicorn.Config", http_server)])
 def test_only_its_owner_uses(name, owner):
     """The standalone scripts run without the package."""
     sources = {path: path.read_text() for path in ROOT.rglob("*.py") if path.parent.name != "standalone"}

@@ -180,7 +180,6 @@ def serve(read: Callable[[], Run], options: Status) -> None:
     """Serve until interrupted. Raises UserError."""
     import asyncio
 
-    import uvicorn
     from starlette.applications import Starlette
 
     from torchtitan_diloco.hub.http.auth import Access
@@ -189,6 +188,7 @@ def serve(read: Callable[[], Run], options: Status) -> None:
     from torchtitan_diloco.listening import bind, url_of
     from torchtitan_diloco.net.account_tokens import READ_ONLY, account_token
     from torchtitan_diloco.net.auth_tokens import READER, account_digests
+    from torchtitan_diloco.net.http_server import http_server
 
     host, _, port = options.bind.rpartition(":")
     host, setting = host.strip("[]"), f"--bind {options.bind}"
@@ -203,8 +203,7 @@ def serve(read: Callable[[], Run], options: Status) -> None:
 
     routes = dashboard_routes(lambda: asyncio.to_thread(read), access, options.interval)
     app = Starlette(routes=[*routes, challenge_route(access)])
-    config = uvicorn.Config(app, log_level="warning", access_log=False, proxy_headers=False, ws="none")
     with bind(host, int(port), setting) as socket:
         print(f"dashboard at {url_of(host, socket.getsockname()[1])}", flush=True)
         print(f"log in with any name, and with the token in {login} as the password", flush=True)
-        uvicorn.Server(config).run([socket])
+        http_server(app).run([socket])

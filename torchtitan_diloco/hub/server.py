@@ -14,7 +14,7 @@ from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.rounds import Script
 from torchtitan_diloco.hub.core.timeouts import ActiveClock, Timeouts
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
+from torchtitan_diloco.hub.http.bodies import server_of
 from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.reports import Reports
@@ -29,6 +29,7 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import RemoteTensorFiles, WorkerPool
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, start_pool
 from torchtitan_diloco.listening import bind, url_of
+from torchtitan_diloco.net.http_server import ListeningSocket
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.tls import check_certificate
 from torchtitan_diloco.runtime import end_training, start_thread, watching_threads

@@ -22,13 +22,14 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.outer import OptimizerStateConfig
 from torchtitan_diloco.durable import DIRECT_BYTES, write_whole
 from torchtitan_diloco.hub.core.slot import MergeJob
-from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
+from torchtitan_diloco.hub.http.bodies import server_of
 from torchtitan_diloco.hub.http.routes import serve_chunk
 from torchtitan_diloco.hub.setup.certificates import issue, new_authority
 from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.chunks import CHUNK
 from torchtitan_diloco.net.http_body import take_chunk
 from torchtitan_diloco.net.http_client import CHECKSUM, DirectTransport, make_client
+from torchtitan_diloco.net.http_server import ListeningSocket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import client_context
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model

@@ -12,22 +12,17 @@ import msgspec
 import torch
 import xxhash
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from torchtitan_diloco import __version__
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM
-from torchtitan_diloco.net.hub_protocol import Problem
-from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import whole
-from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.sharded import read_bytes
 
 CHUNK_LIMIT = 16 << 20  # payload bytes per request
 PIECE = 256 << 10  # bytes that are handed to a connection at once
-REASON_LIMIT = 2000  # characters
 GZIP_FROM = 1000  # bytes
 BODY_THREADS = "diloco.body_threads"
 
@@ -48,11 +43,6 @@ class BodyThreads(Protocol):
 def body_threads(scope: Scope) -> BodyThreads | None:
     threads: BodyThreads | None = scope.get("extensions", {}).get(BODY_THREADS)
     return threads
-
-
-def peer_of(request: Request) -> str:
-    """Return the client's address, or "" if it is unknown."""
-    return request.client.host if request.client else ""
 
 
 def length_of(request: Request, limit: int) -> int:
@@ -164,16 +154,3 @@ def _compressed(body: bytes) -> bytes:
 def query(request: Request, name: str) -> int:
     """Parse a query parameter as a natural number. Raises RequestError."""
     return whole(request.query_params.get(name, ""), name)
-
-
-def problem(
-    reason: str,
-    kind: str,
-    status: int,
-    headers: dict[str, str] | None = None,
-    defaults: RunDefaults | None = None,
-) -> Response:
-    # The reason must be deliverable regardless of its content.
-    shown = reason[:REASON_LIMIT].encode(errors="replace").decode()
-    body = Problem(PROTOCOL, __version__, kind=kind, error=shown, defaults=defaults)
-    return JSONResponse(body.to_json(), status_code=status, headers=headers)

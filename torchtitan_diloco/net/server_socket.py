@@ -95,10 +95,9 @@ class ServerSocket:
         with self._lock:
             self._is_closed = True
             if self._is_lent:
+                # The plain socket's method leaves the TLS state alone, which belongs to the thread.
                 with suppress(OSError):
-                    socket.socket.shutdown(
-                        self._link, socket.SHUT_RDWR
-                    )  # the TLS state belongs to the thread
+                    socket.socket.shutdown(self._link, socket.SHUT_RDWR)
                 return
             _open.pop(self._link.fileno(), None)
             if isinstance(self._link, ssl.SSLSocket):

@@ -17,7 +17,6 @@ from typing import Any
 import httpx
 import msgspec
 import torch
-import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
@@ -37,6 +36,7 @@ from torchtitan_diloco.net.http_client import (
     DirectTransport,
     direct_client,
 )
+from torchtitan_diloco.net.http_server import http_server
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.run_key import matches
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
@@ -111,16 +111,7 @@ class ControlServer:
                 Route("/state/{key}/{name}", self._tensor),
             ]
         )
-        config = uvicorn.Config(
-            app,
-            log_level="warning",
-            access_log=False,
-            lifespan="off",
-            ws="none",
-            # Longer than the sender's, so that no message meets a connection that is being closed.
-            timeout_keep_alive=int(1.5 * IDLE_S),
-        )
-        self._server = uvicorn.Server(config)
+        self._server = http_server(app, keep_alive_s=int(1.5 * IDLE_S))
         on_failure = end_training_unless(lambda: self._server.should_exit)
         self._thread = start_thread("control", self._server.run, [sock], on_failure=on_failure)
         self._sock = sock

@@ -6,7 +6,6 @@ from functools import partial
 from typing import Any
 
 import httpx
-import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
@@ -23,8 +22,8 @@ from torchtitan_diloco.exchange.gossip.mailbox import take
 from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.http_body import problem
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, KEPT_S, direct_client
+from torchtitan_diloco.net.http_server import http_server, problem, rejection
 from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF, ROUTE
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import Handler, InboxRoutes
@@ -68,7 +67,8 @@ class DirectMailbox(HttpMailbox):
         host = advertised(island.advertise, lighthouse.address)
         listener = bind(host, island.port)
         url = url_of(host, listener.getsockname()[1])
-        self._server = _server_of(self._inbox, key, run_id, status.member)
+        app = _app_of(self._inbox, key, run_id, status.member)
+        self._server = http_server(app, keep_alive_s=int(1.5 * KEPT_S))
         me = Peer(
             island=status.island,
             incarnation=status.incarnation,
@@ -170,7 +170,7 @@ class DirectMailbox(HttpMailbox):
         return response
 
 
-def _server_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> uvicorn.Server:
+def _app_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> Starlette:
     ticket = key.ticket(run_id, me)
 
     async def prove(request: Request) -> Response:
@@ -182,7 +182,7 @@ def _server_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> uvicorn.Se
         try:
             return await handler(request)
         except RequestError as error:
-            return problem(str(error), error.kind, 400)
+            return rejection(error, 400)
         except ClientDisconnect:
             return Response(status_code=400)
 
@@ -191,8 +191,4 @@ def _server_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> uvicorn.Se
         for method, path, handler in InboxRoutes(inbox, lists_all=False).routes()
         if method != "GET"  # the only reader is in this process
     ]
-    app = Starlette(routes=[*routes, Route(ROUTE, partial(answer, prove))])
-    keep_alive_s = int(1.5 * KEPT_S)
-    return uvicorn.Server(
-        uvicorn.Config(app, log_level="warning", lifespan="off", ws="none", timeout_keep_alive=keep_alive_s)
-    )
+    return Starlette(routes=[*routes, Route(ROUTE, partial(answer, prove))])

@@ -8,20 +8,31 @@ from functools import partial
 from typing import Any
 
 import h11
+import uvicorn
 from starlette.requests import ClientDisconnect
-from starlette.types import Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 
-from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, TimeoutProtocol
-from torchtitan_diloco.net.http_body import BODY_THREADS
+from torchtitan_diloco.hub.http.limits import RequestLimits, TimeoutProtocol
+from torchtitan_diloco.net.http_body import BODY_THREADS, CHUNK_LIMIT
+from torchtitan_diloco.net.http_server import HEADERS_LIMIT, http_server
 from torchtitan_diloco.net.server_socket import ServerSocket, server_socket
 
 LARGE = 128 << 10
 """Bytes from which a thread is cheaper than the event loop."""
 THREADS = 512
 """Most bodies in threads at once. The event loop moves any further ones, so that none waits for a stalled link."""
+KEEP_ALIVE_S = 90
 
 _threads = ThreadPoolExecutor(THREADS, thread_name_prefix="body")  # they start on demand
 _free = threading.Semaphore(THREADS)
+
+
+def server_of(app: ASGIApp, cert: str, key: str) -> uvicorn.Server:
+    """Build the server of the hub or a worker, which limits requests and moves large bodies in threads."""
+    limited = RequestLimits(app, CHUNK_LIMIT)
+    return http_server(
+        limited, keep_alive_s=KEEP_ALIVE_S, shutdown_s=1, protocol=BodyProtocol, cert=cert, key=key
+    )
 
 
 class BodyProtocol(TimeoutProtocol):

@@ -15,6 +15,7 @@ from starlette.routing import Route
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import READERS, Access
 from torchtitan_diloco.net.errors import Busy, RequestError
+from torchtitan_diloco.net.http_server import peer_of
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.page import render
@@ -35,9 +36,7 @@ def dashboard_routes(
 
     async def respond(build: Callable[[Run], str | bytes], media_type: str, request: Request) -> Response:
         try:
-            access.check(
-                READERS, None, _authorization(request), request.client.host if request.client else ""
-            )
+            access.check(READERS, None, _authorization(request), peer_of(request))
             async with building:
                 body = await asyncio.to_thread(build, await read())
         except Busy as error:

@@ -10,7 +10,6 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 HEADERS_S = 20.0  # from the connection, or a request's first byte, to the end of the headers
 BODY_S = 300.0  # from the end of the headers to the end of the body
-HEADERS_LIMIT = 64 << 10  # bytes
 
 
 class RequestLimits:

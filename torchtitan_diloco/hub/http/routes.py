@@ -7,7 +7,6 @@ chunks over any number of connections.
 import asyncio
 import contextlib
 import logging
-import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -31,16 +30,9 @@ from torchtitan_diloco.hub.http.status import status_of
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.net.errors import Busy, Kind, RequestError
-from torchtitan_diloco.net.http_body import (
-    body_of,
-    chunk_of,
-    peer_of,
-    problem,
-    query,
-    shared_json,
-    take_chunk,
-)
+from torchtitan_diloco.net.http_body import body_of, chunk_of, query, shared_json, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header
+from torchtitan_diloco.net.http_server import peer_of, problem, rejection
 from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.net.hub_protocol import (
     THIS_RELEASE,
@@ -190,9 +182,7 @@ class Service:
         except RequestError as error:
             if error.kind in ("refused", "unseated", "other_run"):  # raised only after authentication
                 self._warn_once(f"island {request.headers.get(ISLAND)} is refused: {error}")
-            response = problem(str(error), error.kind, STATUS[error.kind], defaults=error.defaults)
-            if isinstance(error, Busy):
-                response.headers["retry-after"] = str(math.ceil(error.retry_s))
+            response = rejection(error, STATUS[error.kind])
         except asyncio.CancelledError:  # shutdown while waiting for a hung worker
             # A spool's requests run in its reader's task, which must end too.
             if peer == SPOOL or not self.ending():
@@ -221,7 +211,9 @@ class Service:
     async def _no_endpoint(self, request: Request, error: Exception) -> Response:
         assert isinstance(error, HTTPException)
         reason = f"the hub has no {request.method} {request.url.path}"
-        return problem(reason, "malformed", error.status_code, {EPOCH: str(self.hub.run.store.epoch)})
+        response = problem(reason, "malformed", error.status_code)
+        response.headers[EPOCH] = str(self.hub.run.store.epoch)
+        return response
 
     async def _parse(self, request: Request, parse: Callable[[dict[str, Any]], T], what: str) -> T:
         """Read and check the request's JSON body. Raises RequestError."""

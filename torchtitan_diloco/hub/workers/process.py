@@ -14,12 +14,13 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
+from torchtitan_diloco.hub.http.bodies import server_of
 from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.service import WorkerService
 from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.auth_tokens import hub_digests, read_secret
+from torchtitan_diloco.net.http_server import ListeningSocket
 from torchtitan_diloco.net.tls import check_certificate, client_context
 from torchtitan_diloco.observe.logs import log_to_stderr
 from torchtitan_diloco.process import Child, die_with_parent

@@ -29,9 +29,10 @@ from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, STATUS, member_of, 
 from torchtitan_diloco.hub.storage.result_files import FOLDER, ResultFiles
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.net.auth_tokens import digest as hashed
-from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.http_body import body_of, peer_of, problem, take_chunk
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.http_body import body_of, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, ISLAND, RUN, as_header
+from torchtitan_diloco.net.http_server import peer_of, problem, rejection
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -148,9 +149,7 @@ class WorkerService:
         except Unready as error:
             response = problem(str(error), "unready", 503)
         except RequestError as error:
-            response = problem(str(error), error.kind, STATUS[error.kind])
-            if isinstance(error, Busy):
-                response.headers["retry-after"] = str(round(error.retry_s))
+            response = rejection(error, STATUS[error.kind])
         except ClientDisconnect:
             response = problem("the request was cut off", "malformed", 400)
         response.headers[EPOCH] = str(max(0, self._held.epoch))

@@ -5,13 +5,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from torchtitan_diloco.hub.http import listener
+from torchtitan_diloco.net import http_server
 
 
 def test_only_open_connections_count_towards_the_limit(monkeypatch, caplog):
-    monkeypatch.setattr(listener, "CONNECTIONS", 2)  # fewer than the files that any process has open
+    monkeypatch.setattr(http_server, "CONNECTIONS", 2)  # fewer than the files that any process has open
     with ExitStack() as stack:
-        server = stack.enter_context(listener.ListeningSocket(socket.create_server(("127.0.0.1", 0))))
+        server = stack.enter_context(http_server.ListeningSocket(socket.create_server(("127.0.0.1", 0))))
 
         def connect():
             stack.enter_context(socket.create_connection(server.getsockname()))

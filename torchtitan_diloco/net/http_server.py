@@ -1,6 +1,7 @@
-"""Listening socket and uvicorn settings shared by the hub and its workers."""
+"""Build HTTP servers, and their responses to rejected requests. Does not import torch."""
 
 import logging
+import math
 import resource
 import socket
 import ssl
@@ -9,18 +10,24 @@ from typing import Any
 from weakref import WeakSet
 
 import uvicorn
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from torchtitan_diloco.hub.http.bodies import BodyProtocol
-from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, RequestLimits
-from torchtitan_diloco.net.http_body import CHUNK_LIMIT
+from torchtitan_diloco import __version__
+from torchtitan_diloco.net.errors import Busy, RequestError
+from torchtitan_diloco.net.hub_protocol import Problem
+from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.server_socket import ServerSocket
+from torchtitan_diloco.outer.defaults import RunDefaults
 
 logger = logging.getLogger(__name__)
 
-KEEP_ALIVE_S = 90  # an unused connection; longer than islands keep theirs
+HEADERS_LIMIT = 64 << 10  # bytes
+REASON_LIMIT = 2000  # characters
 CONNECTIONS = 4096  # maximum; each uses memory before it is authenticated
-FILES = 64  # descriptors reserved for the hub's files
+FILES = 64  # descriptors reserved for the process's files
 WARN_S = 60.0  # interval between warnings about rejected connections
 
 
@@ -28,7 +35,7 @@ class ListeningSocket(socket.socket):
     """Take over a listening socket and cap its connections, so that the process can still open files.
 
     Attributes:
-        context: The connections' TLS settings, which ``server_of``'s server sets when it starts.
+        context: The connections' TLS settings, which the server sets when it starts.
     """
 
     context: ssl.SSLContext | None = None
@@ -89,22 +96,58 @@ class _Server(uvicorn.Server):
             self.config.ssl = context
 
 
-def server_of(app: ASGIApp, cert: str, key: str) -> uvicorn.Server:
-    """Build the server. ``cert`` and ``key`` are PEM files for HTTPS, or empty for plain HTTP."""
+def http_server(
+    app: ASGIApp,
+    *,
+    keep_alive_s: int = 5,
+    shutdown_s: int | None = None,
+    protocol: type[H11Protocol] = H11Protocol,
+    cert: str = "",
+    key: str = "",
+) -> uvicorn.Server:
+    """Build a server, whose ``run`` takes the listening sockets.
+
+    Args:
+        keep_alive_s: How long it keeps an unused connection. If clients give theirs up sooner, no request meets a
+            connection that is being closed.
+        shutdown_s: How long a shutdown waits before it cancels the open requests. None is no limit.
+        protocol: Serves each connection.
+        cert, key: PEM files for HTTPS, or empty for plain HTTP.
+    """
     logging.getLogger("uvicorn.error").addFilter(_is_unexpected)
-    return _Server(
-        uvicorn.Config(
-            RequestLimits(app, CHUNK_LIMIT),
-            loop="asyncio",  # other loops bypass ``ListeningSocket.accept``
-            http=BodyProtocol,
-            h11_max_incomplete_event_size=HEADERS_LIMIT,
-            ssl_certfile=cert or None,
-            ssl_keyfile=key or None,
-            log_level="warning",
-            access_log=False,
-            ws="none",
-            proxy_headers=False,  # clients could spoof their address
-            timeout_keep_alive=KEEP_ALIVE_S,
-            timeout_graceful_shutdown=1,
-        )
+    config = uvicorn.Config(
+        app,
+        loop="asyncio",  # other loops bypass ``ListeningSocket.accept``
+        http=protocol,
+        h11_max_incomplete_event_size=HEADERS_LIMIT,
+        ssl_certfile=cert or None,
+        ssl_keyfile=key or None,
+        log_level="warning",
+        access_log=False,
+        ws="none",
+        proxy_headers=False,  # clients could spoof their address
+        timeout_keep_alive=keep_alive_s,
+        timeout_graceful_shutdown=shutdown_s,
     )
+    return _Server(config)
+
+
+def peer_of(request: Request) -> str:
+    """Return the client's address, or "" if it is unknown."""
+    return request.client.host if request.client else ""
+
+
+def problem(reason: str, kind: str, status: int, defaults: RunDefaults | None = None) -> Response:
+    """Respond with a ``Problem``."""
+    # The reason must be deliverable regardless of its content.
+    shown = reason[:REASON_LIMIT].encode(errors="replace").decode()
+    body = Problem(PROTOCOL, __version__, kind=kind, error=shown, defaults=defaults)
+    return JSONResponse(body.to_json(), status)
+
+
+def rejection(error: RequestError, status: int) -> Response:
+    """Respond to a request that has raised ``error``."""
+    response = problem(str(error), error.kind, status, error.defaults)
+    if isinstance(error, Busy):
+        response.headers["retry-after"] = str(math.ceil(error.retry_s))
+    return response
