@@ -3,7 +3,7 @@
 import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -73,12 +73,9 @@ def hub(folder: Path) -> Kind:
 class LocalServer:
     """A server child process that is restarted on the same port if it dies."""
 
-    def __init__(
-        self, folder: Path, kind: Kind, run_id: tuple[str, str], now: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, folder: Path, kind: Kind, run_id: tuple[str, str]) -> None:
         """Start the server. ``run_id`` is the name and value of the run id's environment variable."""
         self._folder, self._kind, self._run_id = folder, kind, run_id
-        self._now = now
         self._start_again_at: float | None = None
         self._port = self._mistakes = 0
         self.mistake = ""
@@ -94,7 +91,7 @@ class LocalServer:
         """Restart the server if it died. Return a status message, or None."""
         name = self._kind.name
         if self._start_again_at is not None:
-            if self._now() >= self._start_again_at:
+            if time.monotonic() >= self._start_again_at:
                 self._start_again_at = None
                 self._child = self._start()
                 return f"{name} started again"
@@ -106,14 +103,14 @@ class LocalServer:
                     f"the {name} cannot continue; last line of {self._child.log}:\n{self._child.log_tail(1)}"
                 )
                 return f"{name} ended with code {code} again; each island saves and leaves"
-            self._start_again_at = self._now() + RESTART_DELAY_S
+            self._start_again_at = time.monotonic() + RESTART_DELAY_S
             return f"{name} ended with code {code}, see {self._child.log}; starting it again"
         return None
 
     def kill(self, down_s: float) -> None:
         """Kill the server. ``keep_alive`` restarts it after ``down_s`` seconds."""
         self._child.kill_tree()
-        self._start_again_at = self._now() + down_s
+        self._start_again_at = time.monotonic() + down_s
 
     def signal(self, number: int) -> None:
         """Signal the server, if it is running, but not its children."""
@@ -152,10 +149,10 @@ class LocalServer:
         )
 
     def _wait_for_port(self) -> int:
-        deadline = self._now() + START_WAIT_S
+        deadline = time.monotonic() + START_WAIT_S
         try:
             while not self._port_file.exists():
-                if (code := self._child.poll()) is not None or self._now() > deadline:
+                if (code := self._child.poll()) is not None or time.monotonic() > deadline:
                     self._child.kill_tree()
                     what = (
                         f"ended with code {code}"
