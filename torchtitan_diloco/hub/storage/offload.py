@@ -8,7 +8,8 @@ from typing import Protocol
 
 import torch
 
-from torchtitan_diloco.runtime import follow, report_only
+from torchtitan_diloco.hub.storage.store import report_failed_write
+from torchtitan_diloco.runtime import follow
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +30,7 @@ class Offloader:
         """Idempotent."""
         if holder not in self._started:
             moved = self._thread.submit(self._move, weakref.ref(holder))
-            self._started[holder] = follow("offload", moved, on_failure=report_only)
+            self._started[holder] = follow("offload", moved, on_failure=report_failed_write)
 
     def is_done(self, holder: Holder) -> bool:
         """Whether the attempt has ended. After a failure the tensor stays in memory."""

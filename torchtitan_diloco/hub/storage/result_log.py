@@ -15,11 +15,12 @@ import torch
 
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.hub.storage.result_files import KEY, ResultFiles
+from torchtitan_diloco.hub.storage.store import report_failed_write
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import follow, report_only
+from torchtitan_diloco.runtime import follow
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +72,7 @@ class ResultLog:
         self._entries[entry.parent] = entry
         if self._folder is not None:
             entry.on_disk = True
-            follow("result-log", self._disk.submit(self._write, entry.parent), on_failure=report_only)
+            follow("result-log", self._disk.submit(self._write, entry.parent), on_failure=report_failed_write)
         limit = self._limit(state)
         total = sum(each.record.nbytes for each in self._entries.values())
         for oldest in list(self._entries.values())[: -len(state.fragments)]:
@@ -143,7 +144,7 @@ class ResultLog:
     def _remove(self, parent: str) -> None:
         entry = self._entries.pop(parent, None)
         if entry is not None and entry.on_disk:
-            follow("result-log", self._disk.submit(self._unlink, parent), on_failure=report_only)
+            follow("result-log", self._disk.submit(self._unlink, parent), on_failure=report_failed_write)
 
     def _path(self, parent: str) -> Path:
         assert self._folder is not None

@@ -38,7 +38,7 @@ import xxhash
 from torchtitan_diloco.checkpoint.milestones import Milestone, milestones
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.durable import write_whole
-from torchtitan_diloco.errors import OtherRelease, UserError, unwritable
+from torchtitan_diloco.errors import OtherRelease, Resumable, UserError, unwritable
 from torchtitan_diloco.hub.remote_tensor import digest_of
 from torchtitan_diloco.hub.storage import discarded
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
@@ -54,7 +54,7 @@ from torchtitan_diloco.outer.identity import Identity
 from torchtitan_diloco.outer.registry import MissingPlugin, PluginError
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import start_thread
+from torchtitan_diloco.runtime import report_only, start_thread
 from torchtitan_diloco.store.hub_terms import FORMAT, STATE, NewerFormat, current_manifest
 
 logger = logging.getLogger(__name__)
@@ -181,6 +181,14 @@ class NoStore(Store):
 
 class Fenced(Exception):
     """Another hub was started on the same state; this one must stop."""
+
+
+def report_failed_write(error: BaseException) -> None:
+    """Report a write that nobody waits for. A worker that is lost, or that serves a newer hub, is no defect."""
+    if isinstance(error, Resumable | Fenced):
+        logger.warning("%s", error)
+    else:
+        report_only(error)
 
 
 class FileStore(Store):

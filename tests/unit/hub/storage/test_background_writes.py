@@ -2,11 +2,20 @@
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+import torch
 
-from torchtitan_diloco.hub.storage.result_log import ResultLog
+from tests.helpers.timeouts import until
+from torchtitan_diloco import runtime
+from torchtitan_diloco.hub.storage.offload import Offloader
+from torchtitan_diloco.hub.storage.result_files import ResultFiles
+from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
+from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
+from torchtitan_diloco.hub.workers.pool import WorkerLost
 from torchtitan_diloco.net.receive_buffer import Upload
 
 
@@ -35,3 +44,23 @@ def test_opening_the_log_removes_only_its_own_unfinished_files(tmp_path: Path) -
         (tmp_path / name).touch()
     ResultLog(tmp_path).open()
     assert [path.name for path in tmp_path.iterdir()] == ["losses.json"]
+
+
+@pytest.mark.parametrize("error", [WorkerLost("gone"), Fenced("gone"), KeyError("gone")])
+def test_only_a_defect_in_a_background_write_has_a_traceback(
+    tmp_path: Path, caplog, monkeypatch, error
+) -> None:
+    monkeypatch.setattr(runtime, "failures", {})
+    fail = Mock(side_effect=error)
+    log = ResultLog(tmp_path)
+    log.open(Mock(ResultFiles, write=fail, remove=fail))
+    entry = LogEntry("parent", "child", SimpleNamespace(nbytes=1), torch.zeros(1))
+    log.append(entry, SimpleNamespace(sizes=[1], fragments=[0]))
+    until(lambda: len(caplog.records) == 1)
+    log.clear()
+    log.close()
+    holder = Mock()
+    Offloader(fail).start(holder)
+    until(lambda: len(caplog.records) == 3)
+    assert caplog.text.count("gone") >= 3
+    assert [bool(record.exc_info) for record in caplog.records] == 3 * [isinstance(error, KeyError)]
