@@ -13,6 +13,7 @@ import tomli_w
 from rich.console import Console
 
 from torchtitan_diloco import findings
+from torchtitan_diloco.address import split_address
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.command_progress import failure_in, forget_command
 from torchtitan_diloco.checkpoint.milestone_command import LOG, following
@@ -42,9 +43,10 @@ from torchtitan_diloco.launcher.folder import CONFIG, DataIdentity, RunFolder, r
 from torchtitan_diloco.launcher.processes import LoggedChild, sweep
 from torchtitan_diloco.launcher.rendezvous import rendezvous_of
 from torchtitan_diloco.launcher.resume import Decision, Plan, decide, require_same_data
-from torchtitan_diloco.launcher.server import LocalServer, is_loopback
+from torchtitan_diloco.launcher.server import LocalServer
 from torchtitan_diloco.launcher.signals import StopRequests, stop_requests
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
+from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.account_tokens import fall_back_to
 from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.rollback_requests import has_pending_request, requested_rollbacks
@@ -296,7 +298,7 @@ def _supervise(
             incarnation,
             os.environ | gpus[island.number].environment,
             total_ranks=sum(request.ranks.values()),
-            loopback_only=not address or is_loopback(address),
+            loopback_only=not address or is_loopback(split_address(address).hostname or ""),
         )
         return LoggedChild(
             edges.command(incarnation),

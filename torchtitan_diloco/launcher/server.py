@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_diloco.address import split_address
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.launcher.folder import CONFIG
 from torchtitan_diloco.launcher.processes import LoggedChild
@@ -183,9 +182,3 @@ def require_reachable(address: str, setting: str, command: str, wait_s: float = 
             f"`torchtitan-diloco {command} {host}:{port}` there, correct the address, "
             "or leave it out and `run` starts one"
         )
-
-
-def is_loopback(address: str) -> bool:
-    """Whether the address can only be reached from this machine, so every peer is here."""
-    host = split_address(address).hostname or ""
-    return host in ("localhost", "::1") or host.startswith("127.")
