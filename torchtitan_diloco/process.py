@@ -124,10 +124,9 @@ def _set_up_signals(parent: int, parent_death_signal: int | None, ignored: Colle
 
 def children_of(pid: int, *, recursive: bool = False) -> list[psutil.Process]:
     try:
-        found: list[psutil.Process] = psutil.Process(pid).children(recursive=recursive)
-    except psutil.NoSuchProcess:
+        return list(psutil.Process(pid).children(recursive=recursive))
+    except (psutil.Error, PermissionError):  # it has ended, or /proc is mounted with hidepid
         return []
-    return found
 
 
 def kill_all(processes: Sequence[psutil.Process]) -> None:

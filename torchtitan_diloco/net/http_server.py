@@ -6,7 +6,7 @@ import resource
 import socket
 import ssl
 import time
-from typing import Any
+from typing import Any, Literal
 from weakref import WeakSet
 
 import uvicorn
@@ -101,6 +101,7 @@ def http_server(
     *,
     keep_alive_s: int = 5,
     shutdown_s: int | None = None,
+    lifespan: Literal["auto", "off"] = "off",
     protocol: type[H11Protocol] = H11Protocol,
     cert: str = "",
     key: str = "",
@@ -111,6 +112,7 @@ def http_server(
         keep_alive_s: How long it keeps an unused connection. If clients give theirs up sooner, no request meets a
             connection that is being closed.
         shutdown_s: How long a shutdown waits before it cancels the open requests. None is no limit.
+        lifespan: Whether to run the application's start-up and shutdown.
         protocol: Serves each connection.
         cert, key: PEM files for HTTPS, or empty for plain HTTP.
     """
@@ -119,6 +121,7 @@ def http_server(
         app,
         loop="asyncio",  # other loops bypass ``ListeningSocket.accept``
         http=protocol,
+        lifespan=lifespan,
         h11_max_incomplete_event_size=HEADERS_LIMIT,
         ssl_certfile=cert or None,
         ssl_keyfile=key or None,

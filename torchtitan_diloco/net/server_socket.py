@@ -9,7 +9,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Self
+from typing import Any
 from weakref import WeakValueDictionary
 
 RECORD = 16 << 10
@@ -47,12 +47,6 @@ class ServerSocket:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._link, name)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     # ---- for the event loop ----------------------------------------------------------------------------------------
 

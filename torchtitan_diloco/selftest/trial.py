@@ -67,16 +67,10 @@ class Trial:
     def running(self) -> Iterator[None]:
         """Start or resume the run, and kill what is left of it on exit."""
         options = {"job.name": self.name, "max-restarts": 0, **self.options}
-        command = [
-            "-m",
-            "torchtitan_diloco",
-            "run",
-            str(self.config),
-            *(f"--{k}={v}" for k, v in options.items()),
-        ]
+        flags = [f"--{name}={value}" for name, value in options.items()]
         with self.log.open("ab") as log:
             self._process = Child(
-                [sys.executable, *command],
+                [sys.executable, "-m", "torchtitan_diloco", "run", str(self.config), *flags],
                 cwd=self.workspace,
                 env={**os.environ, "no_proxy": "127.0.0.1", **self.environment},
                 stdout=log,

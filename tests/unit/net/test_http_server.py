@@ -1,7 +1,7 @@
 """The limit on connections."""
 
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -15,7 +15,7 @@ def test_only_open_connections_count_towards_the_limit(monkeypatch, caplog):
 
         def connect():
             stack.enter_context(socket.create_connection(server.getsockname()))
-            return stack.enter_context(server.accept()[0])
+            return stack.enter_context(closing(server.accept()[0]))
 
         first, _ = connect(), connect()
         with pytest.raises(BlockingIOError):

@@ -21,7 +21,6 @@ LARGE = 128 << 10
 """Bytes from which a thread is cheaper than the event loop."""
 THREADS = 512
 """Most bodies in threads at once. The event loop moves any further ones, so that none waits for a stalled link."""
-KEEP_ALIVE_S = 90
 
 _threads = ThreadPoolExecutor(THREADS, thread_name_prefix="body")  # they start on demand
 _free = threading.Semaphore(THREADS)
@@ -31,7 +30,7 @@ def server_of(app: ASGIApp, cert: str, key: str) -> uvicorn.Server:
     """Build the server of the hub or a worker, which limits requests and moves large bodies in threads."""
     limited = RequestLimits(app, CHUNK_LIMIT)
     return http_server(
-        limited, keep_alive_s=KEEP_ALIVE_S, shutdown_s=1, protocol=BodyProtocol, cert=cert, key=key
+        limited, keep_alive_s=90, shutdown_s=1, lifespan="auto", protocol=BodyProtocol, cert=cert, key=key
     )
 
 

@@ -16,17 +16,13 @@ def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = d
     """Build the route. ``headers`` returns those that the server adds to every response."""
 
     async def answer(request: Request) -> Response:
-        response = _answer(access, request)
+        challenge = request.headers.get(CHALLENGE, "")
+        try:
+            proof = access.answer(challenge, request.headers.get(PROOF, ""), peer_of(request))
+            response = Response(headers={PROOF: proof})
+        except RequestError as error:
+            response = rejection(error, 429 if isinstance(error, Busy) else 403)
         response.headers.update(headers())
         return response
 
     return Route("/proof", answer)
-
-
-def _answer(access: Access, request: Request) -> Response:
-    headers = request.headers
-    try:
-        proof = access.answer(headers.get(CHALLENGE, ""), headers.get(PROOF, ""), peer_of(request))
-    except RequestError as error:
-        return rejection(error, 429 if isinstance(error, Busy) else 403)
-    return Response(headers={PROOF: proof})
