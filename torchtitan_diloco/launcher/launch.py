@@ -13,6 +13,7 @@ import tomli_w
 from rich.console import Console
 
 from torchtitan_diloco import findings
+from torchtitan_diloco.address import split_address
 from torchtitan_diloco.checkpoint.command_progress import failure_in, forget_command
 from torchtitan_diloco.checkpoint.milestone_command import following
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
@@ -38,12 +39,13 @@ from torchtitan_diloco.launcher.command import (
 from torchtitan_diloco.launcher.devices import Gpus, describe, divide, visible_gpus
 from torchtitan_diloco.launcher.display import AlertFeed, View, make_console, print_closing, say
 from torchtitan_diloco.launcher.folder import DataIdentity, RunFolder, run_record
-from torchtitan_diloco.launcher.processes import Child, own_children, sweep
+from torchtitan_diloco.launcher.processes import LoggedChild, sweep
 from torchtitan_diloco.launcher.rendezvous import rendezvous_of
 from torchtitan_diloco.launcher.resume import Decision, Plan, decide, require_same_data
-from torchtitan_diloco.launcher.server import LocalServer, is_loopback
+from torchtitan_diloco.launcher.server import LocalServer
 from torchtitan_diloco.launcher.signals import StopRequests, stop_requests
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
+from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.account_tokens import fall_back_to
 from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
@@ -52,7 +54,7 @@ from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.slots import own_steps
-from torchtitan_diloco.process import adopt_orphans
+from torchtitan_diloco.process import adopt_orphans, children_of
 from torchtitan_diloco.store.folder import (
     HubPaths,
     IslandPaths,
@@ -171,7 +173,7 @@ def launch(request: Request, edges: Dependencies) -> int:
         KeyboardInterrupt: A stop signal arrived before launch, leaving no files. A later signal drains the run.
     """
     config, stop = request.config, edges.stop
-    callers_children = own_children()
+    callers_children = children_of(os.getpid())
     stop.check()
     findings.require_no_errors(request.check(findings.RUN.only_stopping()))
     gpus = divide(visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl")
@@ -289,7 +291,7 @@ def _supervise(
     # The islands of a local server share the account's token, whatever the file names for the clusters.
     token = ("--transport.token_file", "") if server is not None else ()
 
-    def start(island: Island) -> Child:
+    def start(island: Island) -> LoggedChild:
         own = companion.route(island.number, address, folder) if companion is not None else address
         incarnation = Launch(
             island=island.number,
@@ -304,9 +306,9 @@ def _supervise(
             incarnation,
             os.environ | gpus[island.number].environment,
             total_ranks=sum(request.ranks.values()),
-            loopback_only=not address or is_loopback(address),
+            loopback_only=not address or is_loopback(split_address(address).hostname or ""),
         )
-        return Child(
+        return LoggedChild(
             edges.command(incarnation),
             environment=environment,
             log=LogPaths(IslandPaths(island.folder).logs).output(island.incarnation),

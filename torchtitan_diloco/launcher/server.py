@@ -1,17 +1,14 @@
 """Run a Lighthouse or hub for a local run, as a child process on a free port."""
 
 import os
-import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_diloco.address import split_address
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
-from torchtitan_diloco.launcher.processes import Child
+from torchtitan_diloco.launcher.processes import LoggedChild
 from torchtitan_diloco.net.reachability import host_and_port, why_unreachable
 from torchtitan_diloco.process import LAUNCHER_PID
 from torchtitan_diloco.store.folder import RunPaths
@@ -75,12 +72,9 @@ def hub(folder: Path) -> Kind:
 class LocalServer:
     """A server child process that is restarted on the same port if it dies."""
 
-    def __init__(
-        self, folder: Path, kind: Kind, run_id: tuple[str, str], now: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, folder: Path, kind: Kind, run_id: tuple[str, str]) -> None:
         """Start the server. ``run_id`` is the name and value of the run id's environment variable."""
         self._folder, self._kind, self._run_id = folder, kind, run_id
-        self._now = now
         self._start_again_at: float | None = None
         self._port = self._mistakes = 0
         self.mistake = ""
@@ -96,7 +90,7 @@ class LocalServer:
         """Restart the server if it died. Return a status message, or None."""
         name = self._kind.name
         if self._start_again_at is not None:
-            if self._now() >= self._start_again_at:
+            if time.monotonic() >= self._start_again_at:
                 self._start_again_at = None
                 self._child = self._start()
                 return f"{name} started again"
@@ -108,31 +102,23 @@ class LocalServer:
                     f"the {name} cannot continue; last line of {self._child.log}:\n{self._child.log_tail(1)}"
                 )
                 return f"{name} ended with code {code} again; each island saves and leaves"
-            self._start_again_at = self._now() + RESTART_DELAY_S
+            self._start_again_at = time.monotonic() + RESTART_DELAY_S
             return f"{name} ended with code {code}, see {self._child.log}; starting it again"
         return None
 
     def kill(self, down_s: float) -> None:
         """Kill the server. ``keep_alive`` restarts it after ``down_s`` seconds."""
         self._child.kill_tree()
-        self._start_again_at = self._now() + down_s
+        self._start_again_at = time.monotonic() + down_s
 
     def signal(self, number: int) -> None:
         """Signal the server, if it is running, but not its children."""
-        if self._child.poll() is None:
-            os.kill(self._child.pid, number)
+        self._child.send_signal(number)
 
     def stop(self) -> str | None:
         """Stop the server gracefully, or kill it after a timeout. Return a warning if its state may be unsaved."""
         ran = self._child.poll() is None
-        if ran:
-            with suppress(ProcessLookupError):
-                os.kill(self._child.pid, signal.SIGTERM)  # its children must exit after it
-        deadline = self._now() + STOP_WAIT_S
-        while self._child.poll() is None and self._now() < deadline:
-            time.sleep(0.02)
-        code = self._child.poll()
-        self._child.kill_tree()
+        code = self._child.stop(STOP_WAIT_S)
         self._port_file.unlink(missing_ok=True)  # left by a restart
         if code == 0 or not ran or not self._kind.saves:
             return None
@@ -146,12 +132,12 @@ class LocalServer:
     def _port_file(self) -> Path:
         return self._folder / f".{self._kind.name.lower()}-port.{os.getpid()}"
 
-    def _start(self, options: Sequence[str] = ()) -> Child:
+    def _start(self, options: Sequence[str] = ()) -> LoggedChild:
         mark = (_MARK, str(self._folder))
         environment = {k: v for k, v in os.environ.items() if not k.startswith("TORCHFT_")}
         environment |= {"PYTHONUNBUFFERED": "1", LAUNCHER_PID: str(os.getpid()), mark[0]: mark[1]}
         environment[self._run_id[0]] = self._run_id[1]
-        return Child(
+        return LoggedChild(
             [
                 *(sys.executable, "-m", "torchtitan_diloco", *self._kind.command, *options),
                 *(self._kind.bind, f"127.0.0.1:{self._port}", "--port-file", str(self._port_file)),
@@ -162,10 +148,10 @@ class LocalServer:
         )
 
     def _wait_for_port(self) -> int:
-        deadline = self._now() + START_WAIT_S
+        deadline = time.monotonic() + START_WAIT_S
         try:
             while not self._port_file.exists():
-                if (code := self._child.poll()) is not None or self._now() > deadline:
+                if (code := self._child.poll()) is not None or time.monotonic() > deadline:
                     self._child.kill_tree()
                     what = (
                         f"ended with code {code}"
@@ -196,9 +182,3 @@ def require_reachable(address: str, setting: str, command: str, wait_s: float = 
             f"`torchtitan-diloco {command} {host}:{port}` there, correct the address, "
             "or leave it out and `run` starts one"
         )
-
-
-def is_loopback(address: str) -> bool:
-    """Whether the address can only be reached from this machine, so every peer is here."""
-    host = split_address(address).hostname or ""
-    return host in ("localhost", "::1") or host.startswith("127.")

@@ -9,7 +9,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Self
+from typing import Any
 from weakref import WeakValueDictionary
 
 RECORD = 16 << 10
@@ -47,12 +47,6 @@ class ServerSocket:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._link, name)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     # ---- for the event loop ----------------------------------------------------------------------------------------
 
@@ -95,10 +89,9 @@ class ServerSocket:
         with self._lock:
             self._is_closed = True
             if self._is_lent:
+                # The plain socket's method leaves the TLS state alone, which belongs to the thread.
                 with suppress(OSError):
-                    socket.socket.shutdown(
-                        self._link, socket.SHUT_RDWR
-                    )  # the TLS state belongs to the thread
+                    socket.socket.shutdown(self._link, socket.SHUT_RDWR)
                 return
             _open.pop(self._link.fileno(), None)
             if isinstance(self._link, ssl.SSLSocket):
