@@ -28,7 +28,7 @@ from torchtitan_diloco.planning.resources import checkpoint_size
 from torchtitan_diloco.store.migrations.defaults import RECORDED
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
-from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.model import island_base, run_model
 from torchtitan_diloco.titan.own_classes import class_of
 from torchtitan_diloco.titan.version import SERIES, V04
 
@@ -43,10 +43,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     Raises UserError for problems only detectable at startup: missing data or tokenizer, an unknown model, or a setting that
     the device does not support.
     """
-    require_allocated_gpus()
-    require_supported(resolved.config)
-    cpu.install()
-    from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+    config = _island_settings(resolved, quiet)
     from torchtitan_diloco.config.validation.consistency import (
         agreement,
         corpus_agreement,
@@ -54,22 +51,13 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         lockstep_agreement,
     )
     from torchtitan_diloco.data.reading.chat import chat_file
-    from torchtitan_diloco.data.reading.context_length import longest_sequence
-    from torchtitan_diloco.data.reading.run_sources import CORPORA, held_out_placement
+    from torchtitan_diloco.data.reading.run_sources import held_out_placement
     from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM
     from torchtitan_diloco.titan.dataloader import CorpusDataLoader
     from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
-    from torchtitan_diloco.titan.model_check import check_outer_plugin
-    from torchtitan_diloco.titan.own_checks import require_loader_parts
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
-    require_loader_parts(resolved, resolved.config)
-    config = with_cooldown(resolved.config)
     cooldown = config.training.cooldown_tokens
-    check_outer_plugin(config)
-    config.model.flavor_version = _flavor_version(config)
-    if V04 and is_user_base(config.job.base) and "compile.enable" not in resolved.written:
-        config.compile.enable &= cpu.accelerator_present()  # TorchTitan's flavors compile by default
     is_chat = not config.data.sources and chat_file(config.training) is not None
     shared = agreement(config)
     if is_chat:
@@ -77,17 +65,13 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     if config.semi_sync.traits.per_step:
         shared |= lockstep_agreement(config)
         shared[TITAN_SERIES] = SERIES
-    warns = not quiet and os.environ.get("RANK", "0") == "0"
-    if note := graphs_off_note(config):
-        if warns:
-            logger.warning("%s", note)
-        config.training.disable_cuda_graphs = True
-    spec = run_model(config)
+    base = island_base(config)
+    spec = run_model(config, base=base)
     replaced: dict[str, Any] = {"model_spec": spec}
     corpora: dict[str, Any] = {}
     if config.data.sources:
         corpora = _open_corpora(config)
-        for warning in document_warnings(config) if warns else ():
+        for warning in document_warnings(config) if _warns(quiet) else ():
             logger.warning("%s", warning)
         digests = [one["digest"] for one in corpora.values()]
         placement = held_out_placement(config)
@@ -114,6 +98,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     }
     trainer = _translate(
         config,
+        base=base,
         run_name=config.job.name,
         site=config.site_of(config.island.id),
         weights_at=resolved.weights_at,
@@ -130,8 +115,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         agreement=shared,
         inner_settings=inner_settings(config),
         written=tuple(sorted(resolved.written)),
-        recorded_settings=recorded_settings(config)
-        | {CORPORA: corpora, LONGEST_SEQUENCE: longest_sequence(config), RECORDED: resolved.defaults.values},
+        recorded_settings=_recorded(config, resolved.defaults, corpora),
         # Only an `IslandProcess` can read the file again, so no other caller's island asks for the run's defaults.
         defaults=resolved.defaults if resolved.defaults.source is Source.RUN else RunDefaults(),
         chat_encoding=config.training.chat_encoding if is_chat else "",
@@ -148,9 +132,59 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         trainer.validator.dataloader = HeldOutLoader.Config(data=held_out)
     if is_user_base(config.job.base):
         trainer.base_notes = tuple(finding.line for finding in _base_findings(config, trainer))
-        if first := (record := resumed_record(config)) and record.settings.get(first_sequence.RECORDED):
-            trainer.recorded_settings[first_sequence.RECORDED] = first
     return trainer
+
+
+def record_changes(trainer: Any, resolved: Resolved) -> None:
+    """Update what checkpoints record, after flags have changed a result of `trainer_config`. Raises UserError."""
+    from torchtitan_diloco.config.validation.consistency import inner_settings
+    from torchtitan_diloco.titan.own_checks import require_usable_parts
+
+    config = _island_settings(resolved, quiet=True)
+    corpora = _open_corpora(config) if config.data.sources else {}
+    trainer.recorded_settings = _recorded(config, resolved.defaults, corpora)
+    trainer.inner_settings = inner_settings(config)
+    if is_user_base(config.job.base):
+        require_usable_parts(config, trainer)
+
+
+def _island_settings(resolved: Resolved, quiet: bool) -> RunConfig:
+    """Return a copy of the settings, adapted to this machine and its TorchTitan. Raises UserError."""
+    require_allocated_gpus()
+    require_supported(resolved.config)
+    cpu.install()
+    from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+    from torchtitan_diloco.titan.model_check import check_outer_plugin
+    from torchtitan_diloco.titan.own_checks import require_loader_parts
+
+    require_loader_parts(resolved, resolved.config)
+    config = with_cooldown(resolved.config)
+    check_outer_plugin(config)
+    config.model.flavor_version = _flavor_version(config)
+    if V04 and is_user_base(config.job.base) and "compile.enable" not in resolved.written:
+        config.compile.enable &= cpu.accelerator_present()  # TorchTitan's flavors compile by default
+    if note := graphs_off_note(config):
+        if _warns(quiet):
+            logger.warning("%s", note)
+        config.training.disable_cuda_graphs = True
+    return config
+
+
+def _warns(quiet: bool) -> bool:
+    return not quiet and os.environ.get("RANK", "0") == "0"
+
+
+def _recorded(config: RunConfig, defaults: RunDefaults, corpora: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that the island's checkpoints keep."""
+    from torchtitan_diloco.data.reading.context_length import longest_sequence
+    from torchtitan_diloco.data.reading.run_sources import CORPORA
+
+    settings = recorded_settings(config)
+    settings |= {CORPORA: corpora, LONGEST_SEQUENCE: longest_sequence(config), RECORDED: defaults.values}
+    record = resumed_record(config) if is_user_base(config.job.base) else None
+    if first := record and record.settings.get(first_sequence.RECORDED):
+        settings[first_sequence.RECORDED] = first
+    return settings
 
 
 def own_code_findings(config: RunConfig) -> list[Finding]:
@@ -175,7 +209,7 @@ def own_code_findings(config: RunConfig) -> list[Finding]:
                 f"{file.setting}: its conversations are read by the plug-in's loader, not by the function's"
             )
             found.append(Finding(message, severity="note"))
-            section.dataset = base_values(config.job.base).get(f"{name}.dataset", "")
+            section.dataset = base_values(config).get(f"{name}.dataset", "")
             section.dataset_path = None
     loaders = {"dataloader": CorpusDataLoader.Config()} if config.data.sources else {}
     # The files and the accelerator may exist only where the island runs.
@@ -215,7 +249,7 @@ def _base_findings(config: RunConfig, trainer: Any) -> list[Finding]:
     from torchtitan_diloco.titan.own_checks import part_notes, require_usable_parts
 
     require_usable_parts(config, trainer)
-    return [*change_notes(config.job.base, trainer), *part_notes(config, trainer)]
+    return [*change_notes(config, trainer), *part_notes(config, trainer)]
 
 
 def _held_out_set(config: RunConfig, trainer: Any) -> Any:

@@ -1,6 +1,6 @@
 """The torchrun target: ``torchrun ... -m torchtitan_diloco.train --job.config_file FILE.toml [--section.key value ...]``.
 
-`IslandProcess` also runs the islands that TorchTitan's own entry point starts; see ``titan_entry``.
+`IslandProcess` also runs the islands that TorchTitan's own entry point starts; see ``config_registry``.
 """
 
 from torchtitan_diloco.island.lifecycle.drain import is_draining, listen
@@ -21,7 +21,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from torchtitan_diloco import findings
 from torchtitan_diloco.address import interface_between_nodes
@@ -63,7 +63,8 @@ from torchtitan_diloco.process import LAUNCHER_PID, die_with_parent, quick_impor
 from torchtitan_diloco.runtime import describe_failure
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths
 
-logger = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from torchtitan_diloco.trainer import DiLoCoTrainer
 
 TORCHRUN = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 """Environment variables that torchrun sets and that torch.distributed and TorchTitan require."""
@@ -256,12 +257,8 @@ def import_trainer() -> None:
                 os.environ[switch] = before
 
 
-def train(trainer_config: Any, on_built: Callable[[], None] = lambda: None) -> None:
-    """Build and run the trainer as TorchTitan's own entry point does."""
-    import torch
-
-    from torchtitan_diloco.island.lifecycle.disk_watch import DiskWatch
-    from torchtitan_diloco.preflight.disk_space import left_by_quota
+def build(trainer_config: Any) -> "DiLoCoTrainer":
+    """Set up the logs and build the trainer, as TorchTitan's own entry point does."""
     from torchtitan_diloco.titan.api import init_logger
     from torchtitan_diloco.titan.structured_logs import init_structured_logs
 
@@ -273,8 +270,17 @@ def train(trainer_config: Any, on_built: Callable[[], None] = lambda: None) -> N
         trainer_config.debug.enable_structured_logging,
         getattr(trainer_config, "structured_logs_mb", 0),
     )
-    trainer = trainer_config.build()
-    on_built()
+    trainer: DiLoCoTrainer = trainer_config.build()
+    return trainer
+
+
+def train(trainer: "DiLoCoTrainer") -> None:
+    """Train while watching the threads, the progress and the disk, and then close the trainer."""
+    import torch
+
+    from torchtitan_diloco.island.lifecycle.disk_watch import DiskWatch
+    from torchtitan_diloco.preflight.disk_space import left_by_quota
+
     try:
         limit_s = stuck_limit_s(
             trainer.config.island.stuck_after_s, trainer.config.comm.train_timeout_seconds
@@ -291,14 +297,6 @@ def train(trainer_config: Any, on_built: Callable[[], None] = lambda: None) -> N
         trainer.close()
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
-
-
-def _forget_trainer() -> None:
-    """Prepare the process for a second trainer."""
-    from torch.distributed.tensor.debug import _clear_sharding_prop_cache
-
-    _clear_sharding_prop_cache()  # its entries would give the new model the first trainer's mesh
-    gc.collect()  # frees the first trainer's model
 
 
 class IslandProcess:
@@ -339,6 +337,24 @@ class IslandProcess:
 
     def run(self, resolved: Resolved, folder: Path, configure: Callable[[Resolved], Any]) -> None:
         """Train the island. ``configure`` returns the trainer's configuration, once the quick checks have passed."""
+        self._prepare(resolved, folder)
+        import_trainer()
+        trainer_config = configure(resolved)
+        say_findings(resolved)
+        with self._milestone_command(resolved.config, folder):
+            # The loop ends, because an island only yields to defaults of a higher source than its own.
+            while True:
+                trainer_config.defaults = resolved.defaults
+                try:
+                    return self._build_and_train(trainer_config)
+                except OtherDefaults as refusal:
+                    defaults: RunDefaults = refusal.defaults
+                del trainer_config  # like the refusal's traceback, it keeps the first trainer alive
+                resolved = self._adopt(resolved, defaults)
+                trainer_config = configure(resolved)
+
+    def _prepare(self, resolved: Resolved, folder: Path) -> None:
+        """Take the folder and make the quick checks, before the slow import of the trainer. Raises UserError."""
         choose_interface()
         self.claim(resolved, folder)
         StackWriter(folder, int(os.environ["RANK"])).start()
@@ -353,21 +369,6 @@ class IslandProcess:
         find_lighthouse(resolved, folder)
         if self._lease is not None:
             say("\n  ".join(["timeouts:", *timeouts(resolved.config)]))
-        import_trainer()
-        trainer_config = configure(resolved)
-        say_findings(resolved)
-        with self._milestone_command(resolved.config, folder):
-            defaults = self._train(trainer_config, resolved)
-            while defaults is not None:
-                del trainer_config
-                _forget_trainer()
-                address = resolved.config.lighthouse.address  # it may have moved
-                resolved = self._resolved = load_again(resolved, defaults)
-                resolved.config.lighthouse.address = address
-                if self._lease is not None:
-                    say("starting again with the defaults that the run began with")
-                trainer_config = configure(resolved)
-                defaults = self._train(trainer_config, resolved)
 
     @contextmanager
     def _milestone_command(self, config: RunConfig, folder: Path) -> Iterator[None]:
@@ -393,18 +394,22 @@ class IslandProcess:
             if is_done():
                 finish(is_stopping)
 
-    def _train(self, trainer_config: Any, resolved: Resolved) -> RunDefaults | None:
-        """Train, or return the run's defaults if the island has to take those first. Their source rises each time."""
-        trainer_config.defaults = resolved.defaults
-        try:
-            train(trainer_config, self._on_built)
-        except OtherDefaults as refusal:
-            defaults: RunDefaults = refusal.defaults
-            return defaults
-        return None
-
-    def _on_built(self) -> None:
+    def _build_and_train(self, trainer_config: Any) -> None:
+        trainer = build(trainer_config)
         self._has_trainer = True
+        train(trainer)
+
+    def _adopt(self, resolved: Resolved, defaults: RunDefaults) -> Resolved:
+        """Return the settings with the run's ``defaults``, and prepare the process for another trainer."""
+        from torch.distributed.tensor.debug import _clear_sharding_prop_cache
+
+        _clear_sharding_prop_cache()  # its entries would give the new model the first trainer's mesh
+        gc.collect()  # frees the first trainer's model
+        self._resolved = load_again(resolved, defaults)
+        self._resolved.config.lighthouse.address = resolved.config.lighthouse.address  # it may have moved
+        if self._lease is not None:
+            say("starting again with the defaults that the run began with")
+        return self._resolved
 
     def _tell_hub(self, error: Exception, code: int) -> None:
         """Report a failure of the start-up, which the hub would otherwise take for a wait in the queue."""

@@ -152,4 +152,4 @@ def test_an_error_is_one_line_and_reaches_the_islands_state(start, wrong, state,
     assert island.end(HANG_S) != 0
     found = island.state(1)
     assert (found["state"], found["phase"]) == (state, phase) and next(iter(wrong)) in found["reason"]
-    assert f"error: {found['reason']}\n" in island.output and "titan_entry.py" not in island.output
+    assert f"error: {found['reason']}\n" in island.output and "config_registry.py" not in island.output

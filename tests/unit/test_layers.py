@@ -26,7 +26,6 @@ RANK = {
     "sweep": 13,
     "launcher": 12,
     "config_registry": 11.6,
-    "titan_entry": 11.3,
     "train": 11,
     "findings": 10.5,
     "configure": 10,

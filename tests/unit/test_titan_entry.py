@@ -1,15 +1,19 @@
 """What TorchTitan's entry point hands to the trainer. tests/integration/test_torchtitan_entry.py trains with it."""
 
 import importlib
+import io
 import json
+import pickle
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 import torchtitan.train
 
 from tests.helpers.own_config import write_project
-from torchtitan_diloco import titan_entry, train
+from torchtitan_diloco import config_registry, train
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.configure import trainer_config
@@ -39,11 +43,12 @@ def module(tmp_path, monkeypatch):
 def enter(monkeypatch, capsys):
     """Return a function that runs the entry point, and returns the trainer's configuration or the error message."""
     built = []
-    monkeypatch.setattr(train, "train", lambda config, *_: built.append(config))
+    monkeypatch.setattr(train, "build", lambda config: config)
+    monkeypatch.setattr(train, "train", built.append)
     monkeypatch.setattr(train, "end", sys.exit)
     # These would change the process of the tests.
     monkeypatch.setattr(train, "die_with_parent", lambda: None)
-    monkeypatch.setattr(titan_entry, "listen", lambda: None)
+    monkeypatch.setattr(config_registry, "listen", lambda: None)
     monkeypatch.setattr(torchtitan.train, "init_logger", lambda: None)
     monkeypatch.setattr(torchtitan.train.sl, "init_structured_logger", lambda **_: None)
     monkeypatch.setattr(train, "await_lighthouse", lambda *_: None)
@@ -94,7 +99,7 @@ def test_a_flag_changes_the_defaults_that_depend_on_it(enter):
 def test_the_runs_defaults_reach_the_trainer_with_the_functions_own_changes(enter, monkeypatch):
     configs = []
 
-    def join(config, *_):
+    def join(config):
         configs.append(config)
         if len(configs) == 1:
             raise OtherDefaults(RunDefaults(edition_1(), Source.RUN))
@@ -108,6 +113,99 @@ def test_the_runs_defaults_reach_the_trainer_with_the_functions_own_changes(ente
     assert second.recorded_settings["defaults"] == second.defaults.values
     assert second.defaults.values.items() >= edition_1().items()
     assert (second.island.id, second.training.steps, second.semi_sync.sync_every) == (1, 70, 7)
+
+
+@pytest.fixture
+def counts(module, monkeypatch):
+    """Count the calls of the user's function and the reads of the run's file."""
+    counts = Counter()
+    flavor = module.llama3_debugmodel
+    real_open = io.open
+
+    def counted_flavor():
+        counts["calls"] += 1
+        return flavor()
+
+    def counted_open(file, *arguments, **options):
+        counts["reads"] += str(file).endswith("trial.toml")
+        return real_open(file, *arguments, **options)
+
+    monkeypatch.setattr(module, "llama3_debugmodel", counted_flavor)
+    monkeypatch.setattr("builtins.open", counted_open)
+    monkeypatch.setattr("io.open", counted_open)
+    return counts
+
+
+def start(enter, way):
+    if way != "job.base":
+        return enter(*way.split())
+    with pytest.raises(SystemExit) as ended:
+        train.main(["--job.config_file", "trial.toml", "--job.base", "own_configs:small"])
+    return ended.value.code
+
+
+@pytest.mark.parametrize(
+    "way",
+    [
+        "job.base",
+        "small_diloco",
+        "changed_afterwards",
+        pytest.param("small_diloco --island.id 1 --training.steps 70", marks=pytest.mark.titan03),
+    ],
+)
+def test_a_job_calls_the_function_twice_and_reads_the_file_once(enter, counts, way):
+    result = start(enter, way)
+    assert result == 0 or isinstance(result, DiLoCoTrainer.Config)
+    assert counts == {"calls": 2, "reads": 1}
+
+
+def test_so_does_a_job_that_resumes_in_a_folder_that_a_flag_names(enter, counts):
+    checkpoint = Path("there/checkpoint/step-1")
+    checkpoint.mkdir(parents=True)
+    write_marker(checkpoint, CommitMarker(step=1, number=1, files={}, states=()))
+    config = enter("small_diloco", "--output-dir" if V04 else "--dump_folder", "there")
+    assert config.defaults.source is Source.RUN
+    assert config.dataloader.held_out_from == "end"
+    assert counts == {"calls": 2, "reads": 1}
+
+
+@pytest.mark.parametrize("way", ["job.base", "changed_afterwards"])
+def test_a_second_trainer_costs_one_call_and_no_read(enter, counts, monkeypatch, way):
+    refusals = [UserError("joined"), OtherDefaults(RunDefaults(edition_1(), Source.RUN))]
+
+    def join(config):
+        raise refusals.pop()
+
+    monkeypatch.setattr(train, "train", join)
+    start(enter, way)
+    assert not refusals
+    assert counts == {"calls": 3, "reads": 1}
+
+
+def test_a_function_that_fails_is_called_once(module, counts, monkeypatch):
+    Path("trial.toml").write_text("semi_sync.num_islands = 2\nslurm.ranks = 1")
+    monkeypatch.setattr(module, "small", lambda: module.llama3_debugmodel().missing)
+    with pytest.raises(UserError, match="AttributeError"):
+        load_config("trial.toml", {"job.base": "own_configs:small"})
+    assert counts["calls"] == 1
+
+
+def test_each_load_sees_the_function_as_it_is_defined_then(module, monkeypatch):
+    first = load_config("trial.toml", {"job.base": "own_configs:small"}).config
+    monkeypatch.setattr(module, "small", module.llama3_debugmodel)
+    second = load_config("trial.toml", {"job.base": "own_configs:small"}).config
+    assert first.training.steps == 60 != second.training.steps
+    assert pickle.loads(pickle.dumps(first)) == first  # noqa: S301
+
+
+def test_a_trainers_changes_do_not_reach_the_next_configuration():
+    resolved = load_config("trial.toml", {"job.base": "own_configs:small", "model.vocab_size": 4096})
+    first = trainer_config(resolved)
+    first.model_spec.model.layers.clear()
+    second = trainer_config(resolved)
+    assert len(second.model_spec.model.layers) == 1
+    assert second.loss.loss_fn.global_vocab_size == 4096
+    assert second.base_notes == first.base_notes
 
 
 def test_the_trainer_gets_the_address_of_a_moved_lighthouse(enter):

@@ -56,7 +56,7 @@ def _plain(value: Any) -> Any:
         return _island(value)
     if is_dataclass(value) and not isinstance(value, type):
         table: type = type(value)
-        named = ((f.name, getattr(value, f.name)) for f in fields(value))
+        named = ((f.name, getattr(value, f.name)) for f in fields(value) if f.compare)  # only settings
         optional = {name for name, kind in kinds(table).items() if kind.optional}
         return {
             name: ABSENT if v is None else _plain(v)

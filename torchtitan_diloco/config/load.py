@@ -31,10 +31,10 @@ from torchtitan_diloco.config.parsing.reader import Reader
 from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
 from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
-from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.resolved import Resolved, base_origin
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
 from torchtitan_diloco.config.schema.fields import get, items, keys
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.run import BaseCalls, RunConfig
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError, Problems
@@ -54,10 +54,12 @@ _ADDING = ("slurm.directives", "slurm.publish_directives", "slurm.setup")
 """Lists that repeated command-line options append to; for other keys the last value wins."""
 _SOURCES, _SHARED = "data.sources", "data.shared"
 
+Overrides = Mapping[str, Any] | Sequence[str]
+
 
 def load_config(
     path: str | Path,
-    overrides: Mapping[str, Any] | Sequence[str] = (),
+    overrides: Overrides = (),
     *,
     needs_plugins: bool = True,
     defaults: RunDefaults | None = None,
@@ -81,6 +83,23 @@ def load_config(
     """
     loader = _Loader(str(path))
     loader.read_file()
+    return _resolve(loader, overrides, needs_plugins, defaults)
+
+
+def load_again(
+    resolved: Resolved, defaults: RunDefaults | None, overrides: Overrides | None = None
+) -> Resolved:
+    """Like `load_config` with other defaults or overrides, from what the file and the user's function gave before."""
+    loader = _Loader(str(resolved.path))
+    loader.base_calls = resolved.config.base_calls
+    loader.read_text(resolved.text)
+    overrides = resolved.overrides if overrides is None else overrides
+    return _resolve(loader, overrides, needs_plugins=True, defaults=defaults)
+
+
+def _resolve(
+    loader: "_Loader", overrides: Overrides, needs_plugins: bool, defaults: RunDefaults | None
+) -> Resolved:
     words = tuple(as_arguments(overrides))
     loader.read_command_line(words)
     loader.settle_islands()
@@ -94,16 +113,14 @@ def load_config(
     config = loader.config(layers)
     expansion = expand_paths(config)
     rename_corpora(config, expansion.written)
-    origins = {key: origin(key, layers, str(path)) for key in (*keys(), *(key for key, _ in items(config)))}
+    origins = {key: origin(key, layers, loader.file) for key in (*keys(), *(key for key, _ in items(config)))}
     weights_at = loader.weights_at(config)
     remarks = [*loader.notes, *expansion.notes, *notes(config, origins), *founder_notes(config, weights_at)]
     changed = frozenset(expansion.changed)
-    return Resolved(config, origins, Path(path), remarks, changed, expansion.written, weights_at, kept, words)
-
-
-def load_again(resolved: Resolved, defaults: RunDefaults) -> Resolved:
-    """Load the same file and command line with other defaults. Raises ConfigError."""
-    return load_config(resolved.path, resolved.overrides, defaults=defaults)
+    path = Path(loader.file)
+    return Resolved(
+        config, origins, path, remarks, changed, expansion.written, weights_at, kept, words, loader.text
+    )
 
 
 def load_legible(path: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
@@ -130,6 +147,8 @@ class _Loader:
         self.file = file
         self.problems = Problems(file)
         self.base, self.written, self.command = Layer(), Layer(), Layer()
+        self.base_calls = BaseCalls()
+        self.text = ""
         self.read = False
         self.has_count = False
         """Whether the user has set the number of islands beside [[islands]] tables."""
@@ -154,6 +173,7 @@ class _Loader:
 
     def config(self, layers: Sequence[Layer]) -> RunConfig:
         config = combine(layers)
+        config.base_calls = self.base_calls
         config.job.name = config.job.name or Path(self.file).stem
         config.islands = [deepcopy(island.table) for island in self.islands]
         return config
@@ -187,6 +207,10 @@ class _Loader:
             reason = os.strerror(e.errno).lower() if isinstance(e, OSError) and e.errno else str(e)
             self.problems.add(None, "", f"cannot be read: {reason}")
             return
+        self.read_text(text)
+
+    def read_text(self, text: str) -> None:
+        self.text = text
         try:
             document = tomli.loads(text)
             if too_deep(document):
@@ -389,15 +413,15 @@ class _Loader:
 
     def start_from_base(self) -> None:
         """Fill the lowest layer, and refuse a base or a model that TorchTitan does not have."""
-        run = combine((self.written, self.command))
         layers = (self.written, self.command)
+        run = self.config(layers)
         if run.job.base:
-            wrong = unknown_base(run.job.base)
+            wrong = unknown_base(run)
             if wrong:
                 self.problems.add(place("job.base", layers), "job.base", wrong)
             else:
-                for key, value in base_values(run.job.base).items():
-                    self.base.put(key, value, f"base {run.job.base}")
+                for key, value in base_values(run).items():
+                    self.base.put(key, value, base_origin(run))
         model_of_base = (self.base.values.get("model.name"), self.base.values.get("model.flavor"))
         self.read_hf_config(run)
         run = combine((self.base, *layers))

@@ -11,9 +11,8 @@ SETTING = "data.loader_ranks"
 
 def needs_parts(config: RunConfig) -> bool:
     """Return whether the islands would read the same data from the loader of job.base, unless it is told their parts."""
-    base = config.job.base
     is_shared = config.data.shared and config.semi_sync.num_islands > 1 and not config.data.sources
-    if not (is_shared and is_user_base(base)) or unknown_base(base):
+    if not (is_shared and is_user_base(config.job.base)) or unknown_base(config):
         return False
     from torchtitan_diloco.titan.generate_catalog import has_unsplit_loader  # slow: imports torch
 

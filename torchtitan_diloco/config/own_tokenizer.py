@@ -8,7 +8,7 @@ from torchtitan_diloco.errors import Absent
 
 def own_tokenizer(config: RunConfig) -> str:
     """Return the name of job.base's tokenizer class if it may encode otherwise than TorchTitan's, and otherwise ""."""
-    return own_component(config.job.base, "tokenizer")
+    return own_component(config, "tokenizer")
 
 
 def lacks_tokenizer_files(config: RunConfig) -> bool:
@@ -19,7 +19,7 @@ def lacks_tokenizer_files(config: RunConfig) -> bool:
         if own_tokenizer(config):
             from torchtitan_diloco.titan.generate_catalog import loads_tokenizer_files  # slow: imports torch
 
-            return not loads_tokenizer_files(config.job.base)
+            return not loads_tokenizer_files(config)
     return False
 
 

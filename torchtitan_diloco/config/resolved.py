@@ -11,11 +11,15 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.defaults import RunDefaults
 
 
-def written_keys(origins: Mapping[str, str]) -> frozenset[str]:
+def base_origin(config: RunConfig) -> str:
+    """Return the origin of the values that job.base gives."""
+    return f"base {config.job.base}"
+
+
+def written_keys(config: RunConfig, origins: Mapping[str, str]) -> frozenset[str]:
     """Return the keys whose origin is the file or the command line."""
-    return frozenset(
-        key for key, origin in origins.items() if origin not in DEFAULTS and not origin.startswith("base ")
-    )
+    unwritten = {*DEFAULTS, base_origin(config)}
+    return frozenset(key for key, origin in origins.items() if origin not in unwritten)
 
 
 @dataclass(slots=True)
@@ -39,12 +43,14 @@ class Resolved:
     defaults: RunDefaults = field(default_factory=RunDefaults)
     """The defaults that the run keeps, whether or not the file overrides them."""
     overrides: tuple[str, ...] = ()
-    """The command line's words, with which the file can be loaded again."""
+    """The command line's words."""
+    text: str = field(default="", repr=False)
+    """The file's content. With ``overrides``, it can be loaded again."""
 
     @property
     def written(self) -> frozenset[str]:
         """The keys that the user set, as opposed to defaults and values from job.base."""
-        return written_keys(self.origins)
+        return written_keys(self.config, self.origins)
 
     def with_model(self) -> "Resolved":
         """Return self. Raises ConfigError if no model was chosen explicitly."""

@@ -56,7 +56,7 @@ def evaluate_mixture(
             f"{data.setting}: a prepared corpus does not have the token ids of {name}, which the model was trained "
             "with; give token files that this tokenizer has made, or read the run's own validation in `status`"
         )
-    if loss := own_loss(config.job.base):
+    if loss := own_loss(config):
         logger.warning("note: eval reports the cross-entropy, whereas the run's validation reports %s", loss)
     tokenizer = tokenizer_folder(config.model.hf_assets_path)
     if data.corpus:

@@ -27,7 +27,7 @@ def place_probes(config: RunConfig) -> list[Probe]:
     probes = [] if lacks_tokenizer_files(config) else [_tokenizer(config)]
     probes += [_corpus(config, i) for i in range(len(config.data.sources))]
     # Only the user's own loader knows what its dataset and its path mean.
-    is_known = not (config.data.sources or own_component(config.job.base, "dataloader"))
+    is_known = not (config.data.sources or own_component(config, "dataloader"))
     for build, path in (
         (partial(_initial_checkpoint, config), config.checkpoint.initial_load_path),
         (_dataset_files, config.training.dataset_path if is_known else None),

@@ -70,7 +70,7 @@ def base_config(name: str, parallelism: ParallelismConfig | None = None, as_03: 
         UserError: no such function, or a package or file that it needs is missing on this machine.
     """
     if is_user_base(name):
-        return user_config(name, parallelism, as_03)
+        return _call_user_function(name, parallelism, as_03)
     function = partial(_v04().builtin_base, name, parallelism) if V04 else base_functions().get(name)
     if function is None:
         raise UserError(f'job.base: TorchTitan has no config function "{name}"')
@@ -80,7 +80,23 @@ def base_config(name: str, parallelism: ParallelismConfig | None = None, as_03: 
         raise UserError(f'job.base = "{name}": {e} (refused by TorchTitan)') from e
 
 
-def user_config(name: str, parallelism: ParallelismConfig | None = None, as_03: bool = False) -> Any:
+def inspected_base(run: RunConfig) -> Any:
+    """Like `base_config`, for callers that change nothing in the result. The user's function is called once for all."""
+    name = run.job.base
+    if not is_user_base(name):
+        return base_config(name)
+    outcomes = run.base_calls.outcomes
+    if name not in outcomes:
+        try:
+            outcomes[name] = base_config(name)
+        except UserError as error:
+            outcomes[name] = error
+    if isinstance(outcomes[name], UserError):
+        raise outcomes[name]
+    return outcomes[name]
+
+
+def _call_user_function(name: str, parallelism: ParallelismConfig | None, as_03: bool) -> Any:
     """Call the user's config function "module:function". Raises UserError if it fails or its result is unusable."""
     from torchtitan_diloco.titan import cpu
 
@@ -124,9 +140,9 @@ def user_config(name: str, parallelism: ParallelismConfig | None = None, as_03: 
     return config
 
 
-def overriding_class(base: str, component: str) -> str:
+def overriding_class(run: RunConfig, component: str) -> str:
     """Return the name of a component's class in the user's function if it overrides a method, and otherwise ""."""
-    kind = class_of(getattr(user_config(base), component))
+    kind = class_of(getattr(inspected_base(run), component))
     return kind.__name__ if overridden(kind) else ""
 
 
@@ -135,14 +151,14 @@ def has_unsplit_loader(run: RunConfig) -> bool:
     from torchtitan_diloco.data.reading.chat import chat_file
     from torchtitan_diloco.titan.upstream_loader import is_splittable
 
-    return not (is_splittable(user_config(run.job.base).dataloader) or chat_file(run.training))
+    return not (is_splittable(inspected_base(run).dataloader) or chat_file(run.training))
 
 
-def loads_tokenizer_files(base: str) -> bool:
+def loads_tokenizer_files(run: RunConfig) -> bool:
     """Return whether the tokenizer of the user's function loads its files as TorchTitan's does."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-    kind = class_of(user_config(base).tokenizer)
+    kind = class_of(inspected_base(run).tokenizer)
     loads_others = "_load_tokenizer_from_path" in overridden(kind) or "__init__" in overridden(kind)
     return issubclass(kind, HuggingFaceTokenizer) and not loads_others
 

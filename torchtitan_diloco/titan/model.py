@@ -17,21 +17,29 @@ from torchtitan_diloco.titan.model_registry import comm_backend, families, flavo
 from torchtitan_diloco.titan.version import V04
 
 
-def run_model(config: RunConfig, converts: bool = True) -> Any:
+def island_base(config: RunConfig) -> Any:
+    """Return a new `base_config` for this island's model and trainer, or None without job.base. Raises UserError."""
+    if not config.job.base:
+        return None
+    parallelism = None if config.model.name == TRANSFORMERS else config.parallelism
+    return base_config(config.job.base, parallelism, as_03=config.model.flavor_version == "0.3")
+
+
+def run_model(config: RunConfig, converts: bool = True, base: Any = None) -> Any:
     """The model spec of a run: that of job.base, with its conversions, where the settings name the same model.
 
-    Without ``converts``, the same model comes without the conversions of model.converters.
+    Without ``converts``, the same model comes without the conversions of model.converters. A caller that already has
+    an `island_base` passes it as ``base``, whose model may be changed.
 
     Raises:
-        UserError: as `model_spec`, and as `generate_catalog.base_config`.
+        UserError: as `model_spec`, and as `island_base`.
     """
     plain = replace(config, model=replace(config.model, converters=[]))
     if V04 and (problems := list(removed_models(config if converts else plain))):
         raise UserError("\n".join(problems))
     if config.model.name == TRANSFORMERS:
         return hf.model_spec(config.model)
-    as_03 = config.model.flavor_version == "0.3"
-    base = base_config(config.job.base, config.parallelism, as_03) if config.job.base else None
+    base = base or island_base(config)
     if base is None or not is_model_of_base(config, base):
         return model_spec(
             config.model,

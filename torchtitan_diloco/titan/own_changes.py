@@ -1,22 +1,24 @@
 """Name what an island wraps, replaces or changes in the config of the user's function."""
 
-import pkgutil
 import re
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from typing import Any
 
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding
-from torchtitan_diloco.titan.own_base import call_function
+from torchtitan_diloco.titan.generate_catalog import inspected_base
 from torchtitan_diloco.titan.own_classes import class_of, is_own
+from torchtitan_diloco.titan.version import V04
 
 
-def change_notes(base: str, config: Any) -> list[Finding]:
-    """Compare an island's trainer config with a new result of the function that ``base`` names."""
+def change_notes(run: RunConfig, config: Any) -> list[Finding]:
+    """Compare an island's trainer config with what the function of job.base has returned."""
+    base = inspected_base(run)
     wrapped = []
     values = []
     found = []
-    for path, theirs, ours in _differences(call_function(base, pkgutil.resolve_name(base)), config, ""):
+    for path, theirs, ours in _differences(base.original if V04 else base, config, ""):
         if not (is_dataclass(theirs) and is_dataclass(ours)):
             values.append(path)
         elif isinstance(ours, type(theirs)):

@@ -60,7 +60,7 @@ def require_optimizer_keys(run: RunConfig, written: Collection[str]) -> None:
 
     The translation cannot notice that if the key has its default value.
     """
-    values = base_values(run.job.base)
+    values = base_values(run)
     name = run.optimizer.name
     if name == values.get("optimizer.name") and name not in ("Adam", "AdamW"):
         keys = [key for key in HYPERPARAMETERS if f"optimizer.{key}" in written]

@@ -16,8 +16,8 @@ from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
-from torchtitan_diloco.titan.generate_catalog import base_config, values_of
-from torchtitan_diloco.titan.model import is_model_of_base, run_model
+from torchtitan_diloco.titan.generate_catalog import inspected_base, values_of
+from torchtitan_diloco.titan.model import is_model_of_base, island_base, run_model
 from torchtitan_diloco.titan.own_classes import class_of, extended, is_own
 from torchtitan_diloco.titan.own_values import reads_own_data
 from torchtitan_diloco.titan.sections import changed_keys, config_class, require_places
@@ -28,6 +28,7 @@ def trainer_config(
     cls: type,
     config: RunConfig,
     *,
+    base: Any = None,
     checkpoint_cls: type | None = None,
     metrics_cls: type | None = None,
     optimizer_cls: type | None = None,
@@ -45,6 +46,7 @@ def trainer_config(
     Args:
         cls: Config class of the trainer.
         config: Checked configuration. Paths in it are resolved against the working directory.
+        base: The `island_base` whose parts the result takes over; by default a new one.
         checkpoint_cls, metrics_cls, ...: Component classes in place of TorchTitan's, each a subclass with a nested
             ``Config`` of its own (or that ``Config``); filled from ``config`` like TorchTitan's own.
         replace: Fields of ``cls`` given as they are, for instance ``dataloader=MyLoader.Config(...)``.
@@ -67,9 +69,9 @@ def trainer_config(
 
     c = config
     given = dict(replace)
-    base = base_config(c.job.base) if c.job.base else None
+    base = base or island_base(config)
     if "model_spec" not in given:
-        given["model_spec"] = run_model(config)
+        given["model_spec"] = run_model(config, base=base)
     if "hf_assets_path" not in given:
         given["hf_assets_path"] = _assets_path(config)
     if base and is_user_base(c.job.base):
@@ -79,8 +81,9 @@ def trainer_config(
     given.setdefault("dump_folder", str(island_folder(config)))
     if "loss" not in given:
         vocabulary = given["model_spec"].model.vocab_size
-        if base and loss_cls is None and (is_model_of_base(config, base) or own_loss(c.job.base)):
-            given["loss"] = _with_vocabulary(base.loss, vocabulary, config, base)
+        unchanged = base and inspected_base(config)  # `run_model` may have resized the model of ``base``
+        if base and loss_cls is None and (is_model_of_base(config, unchanged) or own_loss(config)):
+            given["loss"] = _with_vocabulary(base.loss, vocabulary, config, unchanged)
         else:
             inner = config_class(loss_cls or CrossEntropyLoss)(global_vocab_size=vocabulary)
             given["loss"] = ChunkedLossWrapper.Config(loss_fn=inner)
@@ -119,11 +122,11 @@ def _assets_path(config: RunConfig) -> str:
     return path if is_user_base(config.job.base) and folder == Path(path) else str(folder)
 
 
-def own_loss(base: str) -> str:
+def own_loss(config: RunConfig) -> str:
     """Return the name of the loss class of job.base if it is the user's, and otherwise ""."""
-    if not is_user_base(base):
+    if not is_user_base(config.job.base):
         return ""
-    loss = base_config(base).loss
+    loss = inspected_base(config).loss
     return next(
         (class_of(each).__name__ for each in (getattr(loss, "loss_fn", loss), loss) if is_own(each)), ""
     )

@@ -81,14 +81,13 @@ def test_the_configuration_of_a_base_is_torchtitans_own(base: str, tmp_path: Pat
     """For every text function. Where torchao or the accelerator is missing, both sides go without the conversion."""
     resolved = loaded(tmp_path, base)
     # Our defaults replace those of TorchTitan that the function has left as they are.
-    for key in defaults.KEYS & catalog.base_values(base).keys():
+    of_base = catalog.base_values(resolved.config)
+    for key in defaults.KEYS & of_base.keys():
         if resolved.origins[key] == "default":
-            assert catalog.base_values(base)[key] == get(RunConfig(), key)
+            assert of_base[key] == get(RunConfig(), key)
             put(resolved.config, key, get(RunConfig(), key))
     assert not resolved.config.checkpoint.last_save_model_only
-    resolved.config.checkpoint.last_save_model_only = catalog.base_values(base)[
-        "checkpoint.last_save_model_only"
-    ]
+    resolved.config.checkpoint.last_save_model_only = of_base["checkpoint.last_save_model_only"]
     with without_hardware():
         theirs = base_config(base)
         ours = trainer_config(Trainer.Config, resolved.config)

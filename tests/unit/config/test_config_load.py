@@ -171,7 +171,7 @@ def test_the_contracted_sections_are_there() -> None:
 
 def test_dataclass_fields_all_have_kinds() -> None:
     for table in {RunConfig, *sections().values(), DataSource}:
-        assert set(kinds(table)) == {f.name for f in dataclasses.fields(table)} - {"options"}
+        assert set(kinds(table)) == {f.name for f in dataclasses.fields(table)} - {"options", "base_calls"}
 
 
 def test_an_empty_file_is_all_defaults_and_is_named_after_the_file(tmp_path: Path) -> None:

@@ -48,12 +48,6 @@ def bases() -> list[str]:
     return list(_table()["bases"])
 
 
-def _user_values(name: str) -> dict[str, Any]:
-    from torchtitan_diloco.titan.generate_catalog import user_config, values_of
-
-    return values_of(user_config(name))
-
-
 def flavor_shape(name: str, flavor: str) -> Shape | None:
     """Return the shape of one of TorchTitan's flavors, or None if it is unknown."""
     shapes = _table()["shapes"].get(name, {})
@@ -61,11 +55,12 @@ def flavor_shape(name: str, flavor: str) -> Shape | None:
     return next((Shape(**shapes[each]) for each in plain if each in shapes), None)
 
 
-def unknown_base(name: str) -> str:
-    """Return an error message if job.base is unknown, else ""."""
+def unknown_base(config: RunConfig) -> str:
+    """Return an error message if job.base is unknown or fails, else ""."""
+    name = config.job.base
     if is_user_base(name):
         try:
-            _user_values(name)
+            base_values(config)
         except UserError as error:
             return str(error)
         return ""
@@ -76,11 +71,14 @@ def unknown_base(name: str) -> str:
     return f'TorchTitan has no config function "{name}"; {hint}There are {", ".join(bases())}'
 
 
-def base_values(name: str) -> dict[str, Any]:
-    """Dotted key -> value of one of the `bases`, for every key that a config function decides."""
-    if is_user_base(name):
-        return _user_values(name)
-    default, differing = RunConfig(), _table()["bases"][name]
+def base_values(config: RunConfig) -> dict[str, Any]:
+    """Return the value of every dotted key that the function of job.base decides."""
+    if is_user_base(config.job.base):
+        from torchtitan_diloco.titan.generate_catalog import inspected_base, values_of  # slow: imports torch
+
+        return values_of(inspected_base(config))
+    default = RunConfig()
+    differing = _table()["bases"][config.job.base]
     return {key: differing.get(key, get(default, key)) for key in _table()["keys"]}
 
 
@@ -105,10 +103,10 @@ def unknown_model(name: str, flavor: str) -> Iterator[tuple[str, str]]:
             yield "model.flavor", f'model "{name}" has no flavor "{flavor}"; there are {there}'
 
 
-def own_component(base: str, name: str) -> str:
+def own_component(config: RunConfig, name: str) -> str:
     """Return the class of a component of job.base if it is the user's and overrides a method, and otherwise ""."""
-    if not is_user_base(base):
+    if not is_user_base(config.job.base):
         return ""
     from torchtitan_diloco.titan.generate_catalog import overriding_class
 
-    return overriding_class(base, name)
+    return overriding_class(config, name)

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, Any, Self
 
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.schema.diloco import (
@@ -81,6 +81,23 @@ __all__ = [
 ]
 
 
+class BaseCalls:
+    """What the user's config function returned or raised, by job.base. See `generate_catalog.inspected_base`.
+
+    Each load of a file has its own, because a notebook may redefine the function. Copies of a configuration share it.
+    """
+
+    def __init__(self) -> None:
+        self.outcomes: dict[str, Any] = {}
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self
+
+    def __reduce__(self) -> tuple[type[Self], tuple[()]]:
+        """Another process calls the function itself, since its result may hold closures."""
+        return type(self), ()
+
+
 @dataclass(kw_only=True, slots=True)
 class RunConfig:
     """The configuration of a run. TorchTitan's sections first, then ours."""
@@ -124,6 +141,9 @@ class RunConfig:
     walltime: WalltimeConfig = field(default_factory=WalltimeConfig)
     slurm: SlurmConfig = field(default_factory=SlurmConfig)
     islands: Annotated[list[IslandTable], RunWide(OF_THE_RUN)] = field(default_factory=list)
+    base_calls: BaseCalls = field(
+        default_factory=BaseCalls, repr=False, compare=False, metadata={"free": True}
+    )
 
     @property
     def table_ids(self) -> list[int]:

@@ -114,7 +114,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
                 "lower it",
             )
         )
-    of_user = written_keys(origins)
+    of_user = written_keys(c, origins)
     written = [key for key in _OF_ITS_LOADER if key in of_user]
     if c.data.sources and written:
         found.append(
@@ -143,7 +143,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
             )
         )
     if c.job.base:
-        base = base_values(c.job.base)
+        base = base_values(c)
         changed = [key for key in _MODEL_OF_BASE if get(c, key) != base[key]]
         changed += [f"model.{key}" for key in custom_keys(c.model)]
         if changed or c.model.converters:
