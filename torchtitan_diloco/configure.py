@@ -15,6 +15,7 @@ from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.titan_version import require_supported
@@ -24,7 +25,6 @@ from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.outer import first_sequence
 from torchtitan_diloco.outer.compared import TITAN_SERIES
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.planning.resources import checkpoint_size
 from torchtitan_diloco.store.migrations.defaults import RECORDED
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
@@ -123,7 +123,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         **replaced,
     )
     trainer.checkpoint.chosen_rope = chosen_rope(config.model)
-    trainer.checkpoint.bytes_per_parameter = sum(checkpoint_size(config, 1).values())
+    trainer.checkpoint.bytes_per_parameter = checkpoint_size(config, 1)
     if held_out := _held_out_set(config, trainer):
         held_out.bos = trainer.recorded_settings[BOS]
         held_out.known = corpora

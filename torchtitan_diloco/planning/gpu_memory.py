@@ -10,8 +10,9 @@ import re
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.config.state_size import inner_state
 from torchtitan_diloco.planning.model_size import approximate_shape, layer_parameters
-from torchtitan_diloco.planning.resources import Bytes, inner_state, keeps_sent_fragments, shard_size
+from torchtitan_diloco.planning.resources import Bytes, keeps_sent_fragments, shard_size
 from torchtitan_diloco.planning.traffic import fragment_count
 from torchtitan_diloco.sites.schema import Site
 

@@ -3,9 +3,18 @@
 import math
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.state_size import (
+    FLOAT32,
+    checkpoint_size,
+    inner_state,
+    outer_state,
+    stored_state,
+    weight_bytes,
+)
+from torchtitan_diloco.config.validation.codec import has_owners
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
-from torchtitan_diloco.planning.traffic import FLOAT32, codec_bytes, fragment_count, has_owners, payload_bytes
+from torchtitan_diloco.planning.traffic import codec_bytes, fragment_count, payload_bytes
 from torchtitan_diloco.sites.network import config_at
 from torchtitan_diloco.slurm.job import Job
 
@@ -24,15 +33,6 @@ STRUCTURED_LOG = 8e3
 LESS_MEMORY = 'raise semi_sync.fragments, or use several nodes with island.gateways = "per_node"'
 
 
-def outer_state(config: RunConfig, parameters: int) -> float:
-    """Return the size of the anchor, the outer optimizer's state and the averaged moments, which a rejoin downloads."""
-    sync = config.semi_sync
-    if not sync.traits.has_slots:
-        return 0
-    optimizer = 0 if sync.traits.plain_average else len(outer_optimizer(sync.outer.name).state(sync.outer))
-    return FLOAT32 * parameters * (1 + optimizer + len(sync.optimizer_state.periods))
-
-
 def step_memory(config: RunConfig, parameters: int) -> float:
     """Return the temporaries of one process that steps whole tensors, or 0 for other outer optimizers."""
     sync, shape = config.semi_sync, known_shape(config)
@@ -48,13 +48,6 @@ def step_memory(config: RunConfig, parameters: int) -> float:
         else [parameters / fragment_count(sync)]
     )
     return STEP_COPIES * FLOAT32 * max(sizes)
-
-
-def inner_state(config: RunConfig, parameters: int) -> float:
-    """Return the size of the local parameters and Adam's two moments, which is an upper bound for Muon."""
-    weight = _weight_bytes(config)
-    moment = 2 if config.optimizer.implementation == "fused_opt_states_bf16" else weight
-    return parameters * (weight + 2 * moment)
 
 
 def slots_in_flight(config: RunConfig) -> int:
@@ -80,7 +73,7 @@ def gateway_count(config: RunConfig, nodes: int) -> int:
 
 def gateway_memory(config: RunConfig, parameters: int, gateways: int = 1) -> Bytes:
     """Return what rank 0 holds beyond `rank_memory`. Other gateways hold the same, except for the peers' payloads."""
-    sync, state = config.semi_sync, _stored_state(config, parameters) / gateways
+    sync, state = config.semi_sync, stored_state(config, parameters) / gateways
     if not state:
         return {}
     items = {"outer state": state, "outer state pinned by a save": state * _saves_in_background(config)}
@@ -111,9 +104,9 @@ def rank_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
             "staging": FLOAT32 * shard * _share_unmerged(config) * (not traits.standalone),
             "sent fragments": FLOAT32 * shard * _share_in_flight(config) * keeps_sent_fragments(config),
             "reference parameters": FLOAT32 * shard * traits.hub_clock,
-            "the guard's comparison": shard * _weight_bytes(config) * compares,
+            "the guard's comparison": shard * weight_bytes(config) * compares,
             "checkpoint copy": inner * _saves_in_background(config),
-            "CPU offload": (inner + shard * _weight_bytes(config)) * config.training.enable_cpu_offload,
+            "CPU offload": (inner + shard * weight_bytes(config)) * config.training.enable_cpu_offload,
         }
     )
 
@@ -138,19 +131,14 @@ def job_memory(job: Job, parameters: int) -> Bytes:
     return node_memory(config, parameters, job.nodes, job.ranks, gpus=job.site.accelerator != "none")
 
 
-def checkpoint_size(config: RunConfig, parameters: int) -> Bytes:
-    inner, outer = inner_state(config, parameters), _stored_state(config, parameters)
-    return _nonzero({"model and inner optimizer": inner, "outer state": outer})
-
-
 def island_disk(config: RunConfig, parameters: int, world: int = 1) -> Bytes:
     checkpoint, debug = config.checkpoint, config.debug
     logged = min(STRUCTURED_LOG * config.training.steps, debug.structured_logs_mb * 2**20 or math.inf)
     logs = {"structured logs": world * logged * debug.enable_structured_logging}
     if not checkpoint.enable:
-        return _nonzero({"scratch files of a heal": _stored_state(config, parameters)} | logs)
+        return _nonzero({"scratch files of a heal": stored_state(config, parameters)} | logs)
     # A heal's scratch files fit in the space of the checkpoint being written.
-    one = sum(checkpoint_size(config, parameters).values())
+    one = checkpoint_size(config, parameters)
     kept = checkpoint.keep_latest_k or math.ceil(config.training.steps / checkpoint.interval)
     checkpoints = {f"{kept} checkpoints": kept * one, "checkpoint being written": one}
     return _nonzero(checkpoints | island_milestones(config, parameters) | logs)
@@ -161,7 +149,7 @@ def rollback_leftovers(config: RunConfig, parameters: int) -> float:
     if not config.semi_sync.traits.shared_anchor:
         return 0
     milestone = outer_state(config, parameters) if island_milestones(config, parameters) else 0
-    return _stored_state(config, parameters) + milestone
+    return stored_state(config, parameters) + milestone
 
 
 def island_milestones(config: RunConfig, parameters: int) -> Bytes:
@@ -170,7 +158,7 @@ def island_milestones(config: RunConfig, parameters: int) -> Bytes:
         return {}
     if config.semi_sync.traits.shared_anchor:
         return _milestones(config, outer_state(config, parameters))
-    return _milestones(config, sum(checkpoint_size(config, parameters).values()))
+    return _milestones(config, checkpoint_size(config, parameters))
 
 
 def _milestones(config: RunConfig, one: float) -> Bytes:
@@ -219,14 +207,6 @@ def hub_disk(config: RunConfig, parameters: int) -> Bytes:
     } | _milestones(config, outer_state(config, parameters))
 
 
-def _stored_state(config: RunConfig, parameters: int) -> float:
-    """Return the size of an island's outer state with the residuals of its deltas and of the slice that it merges."""
-    sync = config.semi_sync
-    owns = config.transport.traits.peer_to_peer and has_owners(sync) and sync.codec.has_result_feedback
-    residuals = sync.codec.error_feedback + owns / sync.num_islands
-    return outer_state(config, parameters) + FLOAT32 * parameters * residuals
-
-
 def _hub_state(config: RunConfig, parameters: int) -> float:
     """Return the size of the outer state with the residual of the merged delta."""
     return outer_state(config, parameters) + FLOAT32 * parameters * config.semi_sync.codec.has_result_feedback
@@ -241,10 +221,6 @@ def _share_unmerged(config: RunConfig) -> float:
     """Like ``_share_in_flight``, for an island's own deltas. A decoupled island sends all of them ahead through a spool."""
     sends_ahead = config.semi_sync.traits.hub_clock and config.transport.traits.hub_files
     return 1.0 if sends_ahead else _share_in_flight(config)
-
-
-def _weight_bytes(config: RunConfig) -> int:
-    return 2 if config.training.dtype == "bfloat16" else FLOAT32
 
 
 def _saves_in_background(config: RunConfig) -> bool:

@@ -3,6 +3,7 @@
 import math
 from dataclasses import dataclass
 
+from torchtitan_diloco.config.state_size import checkpoint_size, inner_state
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.planning.scenario import COPY_RATE, Island, Scenario
 
@@ -34,13 +35,13 @@ def saves(scenario: Scenario, island: Island) -> Saves:
     config = island.config
     if not config.checkpoint.enable:
         return Saves()
-    nbytes = sum(resources.checkpoint_size(config, scenario.parameters).values())
+    nbytes = checkpoint_size(config, scenario.parameters)
     count = island.sync_every / config.checkpoint.interval
     write_s = count * nbytes / scenario.save_rate
     if config.checkpoint.async_mode == "disabled":
         return Saves(nbytes, count, write_s, write_s)
     shard = resources.shard_size(config, scenario.parameters, island.job.nodes * island.job.ranks)
-    return Saves(nbytes, count, write_s, count * resources.inner_state(config, shard) / COPY_RATE)
+    return Saves(nbytes, count, write_s, count * inner_state(config, shard) / COPY_RATE)
 
 
 def load_s(scenario: Scenario, island: Island) -> float:

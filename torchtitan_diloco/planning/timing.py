@@ -14,6 +14,7 @@ import math
 import statistics
 from dataclasses import dataclass, replace
 
+from torchtitan_diloco.config.state_size import FLOAT32, inner_state, outer_state
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.config.validation.codec import SPARSE
 from torchtitan_diloco.outer.stretch import GAIN, longest_gap
@@ -23,7 +24,7 @@ from torchtitan_diloco.planning.hub_load import hub_load, tile_threads, transfer
 from torchtitan_diloco.planning.merging import merge_cost
 from torchtitan_diloco.planning.saving import saves
 from torchtitan_diloco.planning.scenario import COPY_RATE, Island, Scenario
-from torchtitan_diloco.planning.traffic import FLOAT32, codec_bytes, fragment_count, traffic
+from torchtitan_diloco.planning.traffic import codec_bytes, fragment_count, traffic
 from torchtitan_diloco.sites.network import kind_at
 
 TCP_EFFICIENCY = 1448 / 1514
@@ -249,7 +250,7 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None, l
     """
     config = scenario.config
     traits = config.semi_sync.traits
-    state = resources.inner_state if traits.per_step else resources.outer_state
+    state = inner_state if traits.per_step else outer_state
     state_bytes = state(config, scenario.parameters)
     limits = rate_limits(scenario, island, sharing=1)
     others = len(scenario.islands) - 1

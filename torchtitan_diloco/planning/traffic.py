@@ -5,10 +5,9 @@ from dataclasses import dataclass
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.codec import ALL_GATHER_ISLANDS, merges_by_tensor
+from torchtitan_diloco.config.state_size import FLOAT32
+from torchtitan_diloco.config.validation.codec import has_owners
 from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
-
-FLOAT32 = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,11 +59,6 @@ def payload_bytes(sync: SemiSyncConfig, largest: bool = False) -> tuple[float, f
     uploaded = averaged | ({"exp_avg_sq": 1} if "fisher" in merge_rules(sync) else {})
     delta, moment = codec_bytes(sync.codec), codec_bytes(CodecConfig(wire=sync.optimizer_state.wire))
     return delta + moment * sum(uploaded.values()), result_bytes(sync) + moment * sum(averaged.values())
-
-
-def has_owners(sync: SemiSyncConfig) -> bool:
-    """Return whether, over gloo, each island merges one slice for all."""
-    return merges_by_tensor(sync) or (sync.num_islands > ALL_GATHER_ISLANDS and sync.codec.result != "exact")
 
 
 def traffic(config: RunConfig) -> Traffic:

@@ -12,10 +12,11 @@ from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.checkpoint.milestones import milestones
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.paths import nearest_there
 from torchtitan_diloco.planning.model_size import parameter_count
-from torchtitan_diloco.planning.resources import checkpoint_size, island_milestones
+from torchtitan_diloco.planning.resources import island_milestones
 from torchtitan_diloco.preflight.rows import Probe, Row, output_of
 from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Folder, Site
@@ -26,7 +27,7 @@ from torchtitan_diloco.units import size
 def disk_space_probe(config: RunConfig) -> Probe:
     """Check space for ``checkpoint.keep_latest_k`` checkpoints plus the one being written."""
     folder = island_folder(config) / config.checkpoint.folder
-    one = int(sum(checkpoint_size(config, parameter_count(config)).values()))
+    one = int(checkpoint_size(config, parameter_count(config)))
     remedy = "ask for a larger quota, keep fewer checkpoints, or set job.dump_folder to a folder elsewhere"
 
     def look(until: float) -> list[Row]:

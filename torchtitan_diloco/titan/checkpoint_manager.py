@@ -88,7 +88,7 @@ class IslandCheckpointManager(WarmStart):
         """Seconds after which an unfinished save is reported, with the ranks that are still writing."""
 
         bytes_per_parameter: float = 20.0
-        """Expected size of a checkpoint; see `planning.resources.checkpoint_size`."""
+        """Expected size of a checkpoint; see `config.state_size.checkpoint_size`."""
 
     _config: Config
 

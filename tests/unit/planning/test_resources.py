@@ -6,6 +6,7 @@ import pytest
 
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
+from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.exchange.gossip.channel import MESSAGE_VALUES
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.merge.slices import FEW
@@ -96,7 +97,7 @@ def test_an_asynchronous_save_holds_a_copy_of_the_checkpoint():
     before = sum(resources.node_memory(config, 1000, 1, 4, gpus=False).values())
     config.checkpoint.async_mode = "async"
     added = sum(resources.node_memory(config, 1000, 1, 4, gpus=False).values()) - before
-    assert added == sum(resources.checkpoint_size(config, 1000).values()) == 20_000
+    assert added == checkpoint_size(config, 1000) == 20_000
 
 
 @pytest.mark.parametrize("mode", ["disabled", "async"])
@@ -113,4 +114,4 @@ def test_any_save_from_gpus_holds_one_copy_of_the_nodes_shards(mode):
 def test_checkpoints_hold_only_the_methods_state(method, size):
     config = RunConfig()
     config.semi_sync.method = method
-    assert sum(resources.checkpoint_size(config, 1).values()) == size
+    assert checkpoint_size(config, 1) == size

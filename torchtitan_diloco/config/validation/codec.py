@@ -19,6 +19,11 @@ def merges_by_tensor(sync: SemiSyncConfig) -> bool:
     return not is_plain_mean(sync.merge, sync.optimizer_state)
 
 
+def has_owners(sync: SemiSyncConfig) -> bool:
+    """Return whether, over gloo, each island merges one slice for all."""
+    return merges_by_tensor(sync) or (sync.num_islands > ALL_GATHER_ISLANDS and sync.codec.result != "exact")
+
+
 def broken_codec(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (keys, message) for each setting that cannot be applied."""
     sync = config.semi_sync
