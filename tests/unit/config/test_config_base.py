@@ -224,3 +224,9 @@ def test_a_mistake_beside_a_base_is_answered_within_two_seconds_without_torch(tm
     done = validate(file)
     assert done.returncode == 2, done.stderr
     assert "training.seq_len: (8191) must be a multiple of" in done.stderr
+
+
+def test_a_file_whose_name_reads_like_a_base_keeps_its_written_keys(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("base run.toml").write_text('job.name = "run"\ntraining.steps = 7')
+    assert load_config("base run.toml").written == {"job.name", "training.steps"}

@@ -7,7 +7,7 @@ from typing import Any
 from torchtitan_diloco.config.parsing.deferred import Deferred
 from torchtitan_diloco.config.parsing.layers import Layer, Where
 from torchtitan_diloco.config.parsing.reader import Reader, dotted
-from torchtitan_diloco.config.parsing.suggestions import unknown_item_key
+from torchtitan_diloco.config.parsing.suggestions import near_item_keys, unknown_item_key
 from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
 from torchtitan_diloco.config.parsing.values import describe
 from torchtitan_diloco.config.schema.fields import kinds, put
@@ -78,10 +78,13 @@ def read_islands(
 
 def _suggestion(name: str, value: Any, root: KeyPath) -> str:
     """Return a suggestion if the key resembles an island table key, which is likelier than a run setting."""
-    if name in kinds(RunConfig) or isinstance(value, dict):
+    if (
+        name in kinds(RunConfig)
+        or isinstance(value, dict)
+        or not near_item_keys(name, dotted(root), IslandTable)
+    ):
         return ""
-    message = unknown_item_key(name, dotted(root), IslandTable)
-    return message if "did you mean" in message else ""
+    return unknown_item_key(name, dotted(root), IslandTable)
 
 
 def for_island(config: RunConfig, number: int) -> RunConfig:

@@ -77,10 +77,14 @@ def unknown_key(path: str, options: Iterable[str] = ()) -> str:
     return f"unknown key; sections: {_top_sections()}"
 
 
+def near_item_keys(leaf: str, prefix: str, table: type) -> list[str]:
+    """Return the keys that an unknown key inside an array of tables may mean."""
+    return _best((_likeness(leaf, name), f"{prefix}.{name}".lstrip(".")) for name in kinds(table))
+
+
 def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
     """Return the error message for an unknown key inside an array of tables, for instance ``data.sources[0]``."""
-    best = _best((_likeness(leaf, name), f"{prefix}.{name}".lstrip(".")) for name in kinds(table))
-    if best:
+    if best := near_item_keys(leaf, prefix, table):
         return f"unknown key; did you mean {' or '.join(best)}?"
     return f"unknown key; it has: {', '.join(kinds(table))}"
 

@@ -2,7 +2,7 @@
 
 import re
 import unicodedata
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from torchtitan_diloco.errors import UserError
 
@@ -43,38 +43,47 @@ class ConfigError(UserError):
         return type(self), (self.problems,)
 
 
+@dataclass(frozen=True, slots=True)
+class _Problem:
+    where: int | str | None
+    key: str
+    message: str
+
+    def order(self) -> tuple[bool, int]:
+        return self.where == COMMAND_LINE, self.where if isinstance(self.where, int) else 0
+
+    def line(self, file: str) -> str:
+        """Return one line, whatever the file holds."""
+        place = f"{file}:{self.where}" if isinstance(self.where, int) else file
+        parts = (
+            COMMAND_LINE if self.where == COMMAND_LINE else place,
+            self.key,
+            without_secrets(self.message),
+        )
+        return CONTROL.sub(lambda match: repr(match[0])[1:-1], ": ".join(filter(None, parts)))
+
+
 @dataclass(slots=True)
 class Problems:
     """Collects problems of one file and the command line."""
 
     file: str
-    found: list[tuple[bool, int, str]] = field(default_factory=list)
+    found: list[_Problem] = field(default_factory=list)
 
     def add(self, where: int | str | None, key: str, message: str) -> None:
         """``where``: a line number, `COMMAND_LINE`, or None for the file as a whole.
 
         Raises ConfigError beyond `MAX_PROBLEMS`, since finding a suggestion for each unknown key is slow.
         """
-        if where == COMMAND_LINE:
-            prefix, order = COMMAND_LINE, 0
-        elif isinstance(where, int):
-            prefix, order = f"{self.file}:{where}", where
-        else:
-            prefix, order = self.file, 0
-        message = without_secrets(message)
-        text = f"{prefix}: {key}: {message}" if key else f"{prefix}: {message}"
-        text = CONTROL.sub(
-            lambda m: repr(m[0])[1:-1], text
-        )  # one problem is one line, whatever the file holds
         if len(self.found) >= MAX_PROBLEMS:
             raise ConfigError([*self._lines(), f"{self.file}: stopped after {MAX_PROBLEMS} errors"])
-        self.found.append((where == COMMAND_LINE, order, text))
+        self.found.append(_Problem(where, key, message))
 
     def reword(self, key: str, old: str, new: str) -> None:
         """Replace the message ``old`` of a key, wherever the key was written."""
         self.found = [
-            (is_flag, order, text.removesuffix(old) + new if text.endswith(f"{key}: {old}") else text)
-            for is_flag, order, text in self.found
+            replace(each, message=new) if each.key.endswith(key) and each.message == old else each
+            for each in self.found
         ]
 
     def add_syntax_error(self, text: str, error: Exception) -> None:
@@ -95,4 +104,4 @@ class Problems:
             raise ConfigError(self._lines())
 
     def _lines(self) -> list[str]:
-        return list(dict.fromkeys(text for _, _, text in sorted(self.found, key=lambda f: f[:2])))
+        return list(dict.fromkeys(each.line(self.file) for each in sorted(self.found, key=_Problem.order)))
