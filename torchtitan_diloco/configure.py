@@ -99,6 +99,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     trainer = _translate(
         config,
         base=base,
+        base_calls=config.base_calls,
         run_name=config.job.name,
         site=config.site_of(config.island.id),
         weights_at=resolved.weights_at,

@@ -21,6 +21,7 @@ from torchtitan_diloco.errors import OtherDefaults, UserError
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.store.migrations.defaults import edition_1
+from torchtitan_diloco.titan import model_outputs
 from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
@@ -116,7 +117,7 @@ def test_the_runs_defaults_reach_the_trainer_with_the_functions_own_changes(ente
 
 
 @pytest.fixture
-def counts(module, monkeypatch):
+def counts(module, enter, monkeypatch):
     """Count the calls of the user's function and the reads of the run's file."""
     counts = Counter()
     flavor = module.llama3_debugmodel
@@ -130,6 +131,11 @@ def counts(module, monkeypatch):
         counts["reads"] += str(file).endswith("trial.toml")
         return real_open(file, *arguments, **options)
 
+    def build(config):
+        assert model_outputs.as_settings(config)  # the trainer builds the user's model for this
+        return config
+
+    monkeypatch.setattr(train, "build", build)
     monkeypatch.setattr(module, "llama3_debugmodel", counted_flavor)
     monkeypatch.setattr("builtins.open", counted_open)
     monkeypatch.setattr("io.open", counted_open)
@@ -166,11 +172,11 @@ def test_so_does_a_job_that_resumes_in_a_folder_that_a_flag_names(enter, counts)
     config = enter("small_diloco", "--output-dir" if V04 else "--dump_folder", "there")
     assert config.defaults.source is Source.RUN
     assert config.dataloader.held_out_from == "end"
-    assert counts == {"calls": 2, "reads": 1}
+    assert counts == {"calls": 3 if V04 else 2, "reads": 1}  # see the next test
 
 
 @pytest.mark.parametrize("way", ["job.base", "changed_afterwards"])
-def test_a_second_trainer_costs_one_call_and_no_read(enter, counts, monkeypatch, way):
+def test_a_second_trainer_needs_a_new_result_of_the_function_but_no_read(enter, counts, monkeypatch, way):
     refusals = [UserError("joined"), OtherDefaults(RunDefaults(edition_1(), Source.RUN))]
 
     def join(config):
@@ -179,7 +185,8 @@ def test_a_second_trainer_costs_one_call_and_no_read(enter, counts, monkeypatch,
     monkeypatch.setattr(train, "train", join)
     start(enter, way)
     assert not refusals
-    assert counts == {"calls": 3, "reads": 1}
+    # TorchTitan 0.4 also builds the flavor as 0.3 defines it, for the comparison of the model's outputs.
+    assert counts == {"calls": 4 if V04 else 3, "reads": 1}
 
 
 def test_a_function_that_fails_is_called_once(module, counts, monkeypatch):

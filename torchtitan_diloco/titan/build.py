@@ -1,7 +1,7 @@
 """Build the model that a run trains, for the commands that have no trainer."""
 
-from copy import deepcopy
-from dataclasses import replace
+from copy import copy, deepcopy
+from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -13,8 +13,7 @@ from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
-from torchtitan_diloco.titan.generate_catalog import base_config
-from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.model import island_base, run_model
 from torchtitan_diloco.titan.own_base import override_parts
 from torchtitan_diloco.titan.translate import trainer_config
 from torchtitan_diloco.titan.version import V04
@@ -36,19 +35,25 @@ class BuiltModel(NamedTuple):
     module: Any
 
 
-def build_model(run: RunConfig, *, to_run: bool = False, keeps_precision: bool = False) -> BuiltModel:
+def build_model(
+    run: RunConfig, *, to_run: bool = False, keeps_precision: bool = False, base: Any = None
+) -> BuiltModel:
     """Build a run's model. Raises UserError.
 
     As in TorchTitan's trainer, the config comes from `run_model`, is updated from the trainer's config, and then gets the
     overrides. ``to_run`` prepares it for forward passes on this machine's device. A CPU then computes in float32,
-    unless ``keeps_precision``.
+    unless ``keeps_precision``. The model is built from a copy of ``base``, or else from a new `island_base`.
     """
     is_own = is_user_base(run.job.base)
     if to_run:
         # The backend is part of what identifies the user's model.
         backend = run.parallelism.expert_parallel_comm_backend if is_own else "standard"
         run = replace(run, parallelism=ParallelismConfig(expert_parallel_comm_backend=backend))
-    spec = run_model(run, converts=False)  # converters need specific hardware, and do not affect names
+    if is_own:
+        base = _copied(base) if base else island_base(run)
+    spec = run_model(
+        run, converts=False, base=base
+    )  # converters need specific hardware, and do not affect names
     config = None
     dtype = torch.float32
     if to_run:
@@ -62,16 +67,28 @@ def build_model(run: RunConfig, *, to_run: bool = False, keeps_precision: bool =
             spec.model.mtp_layers = []
     architecture = spec.model
     if is_own:
-        architecture = _as_trained(run, deepcopy(spec), to_run)
+        architecture = _as_trained(run, base, deepcopy(spec), to_run)
     elif to_run and not V04:
         architecture.update_from_config(config=config)
     with torch.device("meta"), utils.set_default_dtype(dtype):
         return BuiltModel(spec, architecture, architecture.build())
 
 
-def _as_trained(run: RunConfig, spec: Any, to_run: bool) -> Any:
+def _copied(base: Any) -> Any:
+    """Copy what building a model may change. Other parts may hold a whole tokenizer or data set."""
+    twin = copy(base)
+    if V04:
+        twin.original = copy(base.original)
+    else:
+        for field in fields(base):
+            if is_dataclass(section := getattr(base, field.name)):
+                setattr(twin, field.name, copy(section))
+    twin.model_spec = deepcopy(base.model_spec)
+    return twin
+
+
+def _as_trained(run: RunConfig, config: Any, spec: Any, to_run: bool) -> Any:
     """Return the model's config after the changes that the trainer makes for the config of the user's function."""
-    config = base_config(run.job.base)
     with refused_by_torchtitan("job.base"):
         if V04:
             config = config.original

@@ -7,12 +7,12 @@ from typing import Any
 from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape
 from torchtitan_diloco.config.schema.run import ModelConfig, ParallelismConfig, RunConfig
 from torchtitan_diloco.config.schema.shape import configured_shape, custom_keys
-from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, text_models
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base, text_models
 from torchtitan_diloco.config.validation.titan_version import removed_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan import hf
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
-from torchtitan_diloco.titan.generate_catalog import base_config
+from torchtitan_diloco.titan.generate_catalog import base_config, inspected_base
 from torchtitan_diloco.titan.model_registry import comm_backend, families, flavors, spec_builder
 from torchtitan_diloco.titan.version import V04
 
@@ -23,6 +23,20 @@ def island_base(config: RunConfig) -> Any:
         return None
     parallelism = None if config.model.name == TRANSFORMERS else config.parallelism
     return base_config(config.job.base, parallelism, as_03=config.model.flavor_version == "0.3")
+
+
+def shared_base(config: RunConfig) -> Any:
+    """Return an `island_base` of the user's function that the caller must not change, or None without such a function."""
+    if not is_user_base(config.job.base):
+        return None
+    base = inspected_base(config)
+    if V04:
+        from torchtitan_diloco.titan.v04.model import sharding_options
+
+        is_sharded_alike = all(each == sharding_options(config.parallelism) for each in base.shardings)
+        if config.model.flavor_version == "0.3" or not is_sharded_alike:
+            return island_base(config)
+    return base
 
 
 def run_model(config: RunConfig, converts: bool = True, base: Any = None) -> Any:

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 import torch
@@ -26,6 +26,7 @@ from torchtitan.tools import utils
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.outer.model_outputs import SETTING, ModelOutputs, distance
 from torchtitan_diloco.titan.build import build_model
+from torchtitan_diloco.titan.model import shared_base
 from torchtitan_diloco.titan.scoring import whole_logits
 from torchtitan_diloco.titan.tensors import model_tensors
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
@@ -63,7 +64,8 @@ def as_settings(config: IslandTrainerConfig) -> dict[str, ModelOutputs]:
     """Return the outputs as a setting that islands compare, if the island shares a run and has code of the user's."""
     if not config.base_notes or config.semi_sync.traits.standalone:
         return {}
-    outputs = measure(msgspec.convert(config.recorded_settings, RunConfig))
+    run = msgspec.convert(config.recorded_settings, RunConfig)
+    outputs = measure(replace(run, base_calls=config.base_calls))
     return {SETTING: outputs} if outputs else {}
 
 
@@ -71,11 +73,13 @@ def measure(run: RunConfig) -> ModelOutputs | None:
     """Score the tokens in float32 and in bfloat16. Return None, with a warning, if the model runs in neither."""
     passes = []
     problem = ""
+    base = None
     for seed, precision in enumerate(PRECISIONS):
         training = replace(run.training, mixed_precision_param=precision)
         try:
             with _apart(seed) as device:
-                passes.append(score(replace(run, training=training), device))
+                base = base or shared_base(run)
+                passes.append(score(replace(run, training=training), device, base))
         except Exception as error:  # noqa: BLE001  (the user's code can raise anything)
             problem = f"{type(error).__name__}: {error}".splitlines()[0]
     if not passes:
@@ -138,9 +142,9 @@ def _without_meshes() -> Iterator[None]:
         dist_utils.set_spmd_backend(backend)
 
 
-def score(run: RunConfig, device: torch.device) -> Pass:
+def score(run: RunConfig, device: torch.device, base: Any = None) -> Pass:
     """Score the tokens once, in the precision of ``run``. Call without autograd."""
-    _, architecture, model = build_model(run, to_run=True, keeps_precision=True)
+    _, architecture, model = build_model(run, to_run=True, keeps_precision=True, base=base)
     _fill(model, device)
     model.eval()
     length = min(LENGTH, run.training.seq_len)

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.schema.diloco import (
     WalltimeConfig,
 )
 from torchtitan_diloco.config.schema.milestones import MilestonesConfig
+from torchtitan_diloco.config.schema.run import BaseCalls
 from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.titan.api import Trainer
 
@@ -71,5 +72,7 @@ class IslandTrainerConfig(Trainer.Config):
     """How the training data is encoded, if it is a file of conversations."""
     written: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
     """Dotted keys that the user wrote, as opposed to defaults. TorchTitan could not write a set as JSON."""
+    base_calls: Annotated[BaseCalls, tyro.conf.Suppress] = field(default_factory=BaseCalls, compare=False)
+    """Spares the comparison of the sites' model code further calls of the user's function."""
     base_notes: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
     """What the island wraps, replaces or changes in the config of the user's function; empty without such a function."""

@@ -97,6 +97,10 @@ class BaseCalls:
         """Another process calls the function itself, since its result may hold closures."""
         return type(self), ()
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return no settings. TorchTitan calls this to print or save the trainer's configuration."""
+        return {}
+
 
 @dataclass(kw_only=True, slots=True)
 class RunConfig:

@@ -68,9 +68,11 @@ def call_recipe(
     """
     sharding = sharding_options(parallelism) if parallelism else {}
     built: list[tuple[str, str, int]] = []
+    shardings = []
 
     def build(family: str, flavor: str, original: Any, length: int, **options: Any) -> Any:
         options["parallelism"] = replace(options["parallelism"], **sharding)
+        shardings.append(sharding_options(options["parallelism"]))
         if not varlen and options.get("attn_backend") == "varlen":
             options["attn_backend"] = "flex"
         model = original(**options)
@@ -109,6 +111,7 @@ def call_recipe(
         **values,
         original=config,
         recipe_length=recipe_length,
+        shardings=shardings or [sharding_options(config.parallelism)],
         model_spec=ModelSpec(family, flavor, config.model),
     )
 
