@@ -84,6 +84,8 @@ COMMANDS = {name: line for commands in GROUPS.values() for name, line in command
 DRAINING = frozenset({"run", "chaos", "sweep"})
 """Commands that handle stop signals themselves and keep running when their output is closed."""
 
+STANDALONE = frozenset({"forward", "mirror", "build-env"})
+"""Commands that are programs in ``standalone``, with their own parsers and errors."""
 
 VERBATIM_FLAGS = frozenset({"--json", "--dry-run", "--dry_run", "--prompt"})
 """With these flags, stdout carries data or a script, which is not wrapped even in a terminal."""
@@ -144,7 +146,18 @@ def _dispatch(argv: list[str]) -> int:
 
 def module_of(command: str) -> ModuleType:
     """Import the module that implements a command."""
-    return importlib.import_module(f"torchtitan_diloco.cli.{command.replace('-', '_')}")
+    package = "standalone" if command in STANDALONE else "cli"
+    return importlib.import_module(f"torchtitan_diloco.{package}.{command.replace('-', '_')}")
+
+
+def _run(command: str, arguments: list[str]) -> int:
+    module = module_of(command)
+    if command not in STANDALONE:
+        return int(module.main(arguments))
+    try:
+        return int(module.run(arguments))
+    except module.UsageError as error:
+        raise UserError(str(error)) from None
 
 
 def _command(argv: list[str]) -> int:
@@ -159,7 +172,7 @@ def _command(argv: list[str]) -> int:
         print(f"error: {wrong}\n{usage()}", file=sys.stderr)
         return EXIT_USAGE
     try:
-        return int(module_of(argv[0]).main(argv[1:]))
+        return _run(argv[0], argv[1:])
     except UserError as e:
         print("\n".join(f"error: {line}" for line in str(e).splitlines()), file=sys.stderr)
         return EXIT_USAGE
