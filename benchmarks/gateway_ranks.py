@@ -96,7 +96,7 @@ def train(method: Any, shards: list[torch.Tensor], step_s: float) -> list[float]
             shard[0] += 1e-3
         blocked.append(timed(partial(method.after_inner_step, step, 1)))
         if step == WARM_UP:
-            if method.group.is_gateway:
+            if method.loop.group.is_gateway:
                 OuterParts().write(Path("checkpoint"), method.state())
             reset_peak()
     time.sleep(step_s)
@@ -104,7 +104,7 @@ def train(method: Any, shards: list[torch.Tensor], step_s: float) -> list[float]
 
 
 def rejoin(method: Any) -> None:
-    method.restore(*OuterParts().read(Path("checkpoint"), method.group.is_gateway, method.allocate))
+    method.restore(*OuterParts().read(Path("checkpoint"), method.loop.group.is_gateway, method.allocate))
     assert method.join(WARM_UP) > WARM_UP
 
 

@@ -211,10 +211,10 @@ class Ours(Island):
     def slot(self) -> int:
         slot = self.method.next_slot
         self.step = self.method.after_inner_step(self.step + 1, 1000)
-        index = self.method.clock.fragment_of(slot)
-        assert self.method.next_slot == slot + 1 and not self.method.flights
-        assert self.method.outer.states[index].version == 1 + slot // len(self.method.fragments)
-        return self._codec.nbytes(self.method.fragments[index].numel)
+        index = self.method.loop.clock.fragment_of(slot)
+        assert self.method.next_slot == slot + 1 and not self.method.loop.flights
+        assert self.method.outer.states[index].version == 1 + slot // len(self.method.loop.fragments)
+        return self._codec.nbytes(self.method.loop.fragments[index].numel)
 
     def close(self) -> None:
         self.method.leave("failure")  # at once, without staying for an island that may come back

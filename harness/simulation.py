@@ -296,7 +296,7 @@ class Simulation(VirtualDeployment):
     def lag(self, island: int) -> float:
         """Return the results that an island has yet to apply, per fragment."""
         return (
-            self.state().turn - self.sites[island].method.session.transport._session.published.turn
+            self.state().turn - self.sites[island].method.loop.session.transport._session.published.turn
         ) / self.fragments
 
     def over_plan(self, join: Join) -> float:

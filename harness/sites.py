@@ -158,7 +158,7 @@ class Site:
             return "killed"
         finally:
             with suppress(ValueError):
-                self.network.clients.remove(method.session.transport)
+                self.network.clients.remove(method.loop.session.transport)
             setup.trace.close()
             if setup.ledger:
                 setup.ledger.close()

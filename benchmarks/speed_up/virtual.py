@@ -106,10 +106,10 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
             f"{run.arm.name}: the run has not ended; its hub is at slot {network.hub.run.state.slot}"
         )
     weights = {name: torch.empty_like(tensor) for name, tensor in learners[0].weights.items()}
-    for fragment, state in zip(sites[0].method.fragments, network.hub.run.state.states, strict=True):
+    for fragment, state in zip(sites[0].method.loop.fragments, network.hub.run.state.states, strict=True):
         for piece, values in fragment.views(state.anchor):
             weights[piece.spec.name][piece.start : piece.stop] = values
-    tokens = total(site.method.token_account.counts() for site in sites)
+    tokens = total(site.method.loop.token_account.counts() for site in sites)
     return weights, {
         "time": round(network.clock.now * run.batches_per_step, 1),
         "slots_by_deltas": Counter(str(len(record.participants)) for record in network.store.journal),

@@ -313,7 +313,7 @@ class Island:
 
     def train(self) -> None:
         """The whole run after ``join``; the parameters before and after each exchange are kept for ``finish``."""
-        while self.step < self.method.clock.last_step:
+        while self.step < self.method.loop.clock.last_step:
             made = self.method.inner_step(self.step + 1, self._timed_step)
             self.record("before", made)
             self.step = self.method.after_inner_step(made, self.tokens_per_step)
@@ -328,7 +328,7 @@ class Island:
             until(self._knows_fastest, "the fastest island's step time")
 
     def _knows_fastest(self) -> bool:
-        fastest = self.method.session.transport.fastest_peer(self.plan.stride)
+        fastest = self.method.loop.session.transport.fastest_peer(self.plan.stride)
         return fastest is not None and fastest.step_s == 1
 
     def record(self, moment: str, step: int) -> None:

@@ -62,8 +62,8 @@ class AmendedRun:
 
     def due(self, island: int = 0) -> list[int]:
         return [
-            self.islands[island].method.clock.due(slot)
-            for slot in range(self.islands[island].method.clock.slots)
+            self.islands[island].method.loop.clock.due(slot)
+            for slot in range(self.islands[island].method.loop.clock.slots)
         ]
 
     def agree(self) -> None:
@@ -74,6 +74,6 @@ class AmendedRun:
             assert island.method.complete() and island.step == STEPS
             assert island.method.outer is not None and island.method.outer.describe() == first.describe()
             events = rounds(self.folder / f"island-{island.number}")
-            assert [e["round"] for e in events] == list(range(self.islands[0].method.clock.slots))
+            assert [e["round"] for e in events] == list(range(self.islands[0].method.loop.clock.slots))
             counted = [e["committed"] and len(e["participants"]) == len(self.islands) for e in events]
             assert all(counted[: -self.config.fragments])

@@ -46,13 +46,13 @@ def found(run: dict[str, Any], number: int, rank: int, folder: Path) -> dict[str
         for _, tensor in canonical_tensors([island.model]):
             tensor.fill_(run["values"][number])
     if slots and island.group.is_gateway:
-        anchors = [torch.full((f.numel,), run["values"][number]) for f in method.fragments]
-        method.session.outer = method.run_entry.gateway.initial_state(anchors)
+        anchors = [torch.full((f.numel,), run["values"][number]) for f in method.loop.fragments]
+        method.loop.session.outer = method.run_entry.gateway.initial_state(anchors)
         for slot in range(slots):
-            still = Merged.of(torch.zeros(method.fragments[0].numel))
+            still = Merged.of(torch.zeros(method.loop.fragments[0].numel))
             advance = method.outer.outer_step(0, slot)(still)
             method.outer.commit(slot, 0, advance, [number], 100, {}, {number: {}})
-    method.next_slot = slots
+    method.loop.next_slot = slots
     time.sleep(run["delays"][number])
     step = method.join(slots * plan.sync_every)
     held = {name: whole(tensor).unique().tolist() for name, tensor in canonical_tensors([island.model])}

@@ -85,7 +85,7 @@ def run(island: int, lighthouse: str, folder: Path, size: int, slots: int, wire:
         run_id=wire,
     )
     assert method.join(0) == 0
-    transport = method.session.transport
+    transport = method.loop.session.transport
     assert isinstance(transport, CountedTransport)
     generator = torch.Generator().manual_seed(island)
     measured = []

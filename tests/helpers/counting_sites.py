@@ -105,7 +105,7 @@ class Fleet:
         """Compare the accounts of a finished run with the anchor. Return the lost tokens by cause."""
         lost = Counter()
         for i, (site, row) in enumerate(zip(self.sites, self.status()["islands"], strict=True)):
-            merged = [fragment.merged / TOKENS for fragment in site.method.token_account.fragments]
+            merged = [fragment.merged / TOKENS for fragment in site.method.loop.token_account.fragments]
             np.testing.assert_allclose(merged, self.arrived[:, i], atol=0.2, err_msg=f"island {i}")
             assert row["tokens_merged"] == round(TOKENS * np.mean(merged))
             assert row["tokens_merged"] + row["tokens_lost"] == row["tokens_trained"] == site.trained

@@ -234,7 +234,7 @@ def watch_traffic(method: Any, path: Path) -> None:
     def watch() -> None:
         while True:
             time.sleep(0.02)
-            if (transport := method.session and method.session.transport) is None:
+            if (transport := method.loop.session and method.loop.session.transport) is None:
                 continue
             for slot, (sent, received) in list(transport._slots.traffic._open.items()):
                 path.write_text(json.dumps([slot, sent, received]))

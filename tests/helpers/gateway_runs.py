@@ -57,8 +57,8 @@ def stop_with_landed_slots(trainer, step: int) -> None:
         return following
 
     trainer.method.after_inner_step = exchange_and_stop
-    if trainer.method._gateway:
-        trainer.method._gateway.withdraw = lambda: None
+    if trainer.method.syncs.gateway:
+        trainer.method.syncs.gateway.withdraw = lambda: None
 
 
 def train_after_slow_load(**case) -> dict:

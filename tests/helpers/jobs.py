@@ -137,8 +137,8 @@ class Cluster:
         take = method.run_entry.load
 
         def met() -> bool:
-            assert isinstance(method.session.transport, TurnsTransport)
-            epoch = method.session.transport.protocol.epoch
+            assert isinstance(method.loop.session.transport, TurnsTransport)
+            epoch = method.loop.session.transport.protocol.epoch
             return epoch is not None and len(epoch.members) >= self.founders
 
         def entered(*arguments: Any) -> int:

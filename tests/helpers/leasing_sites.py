@@ -112,7 +112,7 @@ class LeasingFleet:
         self.clock.at(end, partial(change, -1))
 
     def lost(self):
-        return sum((Counter(site.method.token_account.counts().lost) for site in self.sites), Counter())
+        return sum((Counter(site.method.loop.token_account.counts().lost) for site in self.sites), Counter())
 
     def check(self):
         """Check that no sample was merged twice, and that the audit knows all that were merged. Return its rows."""

@@ -73,17 +73,17 @@ class Learner:
         )
 
     def fresh(self) -> OuterState:
-        fragments = self.method.fragments
+        fragments = self.method.loop.fragments
         return self.method.run_entry.gateway.initial_state(
             [torch.full((f.numel,), self.value) for f in fragments]
         )
 
     def restore(self, state: OuterState) -> None:
         """Restore this state and set the weights to its anchors."""
-        self.method.session.outer = state.copy()
-        for fragment, held in zip(self.method.fragments, state.states, strict=True):
-            self.method.parameters.scatter(fragment, held.anchor)
-        self.method.next_slot = state.slot
+        self.method.loop.session.outer = state.copy()
+        for fragment, held in zip(self.method.loop.fragments, state.states, strict=True):
+            self.method.loop.parameters.scatter(fragment, held.anchor)
+        self.method.loop.next_slot = state.slot
         self.step = state.slot * self.config.sync_every // self.config.fragments
 
     def join(self) -> None:
@@ -105,8 +105,8 @@ class Learner:
 
     @property
     def transport(self) -> TurnsTransport:
-        assert isinstance(self.method.session.transport, TurnsTransport)
-        return self.method.session.transport
+        assert isinstance(self.method.loop.session.transport, TurnsTransport)
+        return self.method.loop.session.transport
 
     def events(self, kind: str) -> list[dict[str, Any]]:
         written = events(self.folder / f"island-{self.island}", kind)

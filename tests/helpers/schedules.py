@@ -190,9 +190,11 @@ class Actor:
         method = self.method
         assert method.outer is not None
         now = method.outer.describe()
-        if method.data.reassigns:  # unless the missed slots failed, in which case it keeps its own weights
+        if (
+            method.loop.data.reassigns
+        ):  # unless the missed slots failed, in which case it keeps its own weights
             return self.pending if now["fragments"] == outer["fragments"] else []
-        if method.session.rejoins != entries or have_diverged(outer, now):
+        if method.loop.session.rejoins != entries or have_diverged(outer, now):
             return []
         if now["fragments"] != outer["fragments"]:
             # Samples that an earlier incarnation read beyond this point belong to that incarnation.
@@ -202,10 +204,10 @@ class Actor:
 
     def enter(self, checkpoint: "tuple[Any, ...] | None") -> None:
         sim, method = self.sim, self.method
-        method.session.outer = method.run_entry.gateway.initial_state(
-            [whole(self.weights.present(f)) for f in method.fragments]
+        method.loop.session.outer = method.run_entry.gateway.initial_state(
+            [whole(self.weights.present(f)) for f in method.loop.fragments]
         )
-        self.since = [[] for _ in method.fragments]
+        self.since = [[] for _ in method.loop.fragments]
         if checkpoint is not None:
             (description, tensors), positions, self.weights.local, self.pending, since = checkpoint
             self.pending, self.since = list(self.pending), list(map(list, since))
@@ -221,7 +223,8 @@ class Actor:
     def forget(self) -> None:
         """Clear the sample records of fragments that were applied or copied from peers."""
         self.since = [
-            ids if steps else [] for ids, steps in zip(self.since, self.method.counters.steps, strict=True)
+            ids if steps else []
+            for ids, steps in zip(self.since, self.method.loop.counters.steps, strict=True)
         ]
 
     def offer(self, fragment: int) -> int:
@@ -237,7 +240,7 @@ class Actor:
         sim, method = self.sim, self.method
         if not self.alive or method.outer is None or method.outer.slot >= sim.slots:
             return
-        for _ in range(0 if method.data.idle else sim.random.randrange(1, sim.steps + 1)):
+        for _ in range(0 if method.loop.data.idle else sim.random.randrange(1, sim.steps + 1)):
             samples = self.feed.next_batch()
             self.pending += samples
             self.since = [ids + samples for ids in self.since]
@@ -250,18 +253,18 @@ class Actor:
                 return sim.net.crash(self.island)
         if sim.random.random() < sim.poison and self.pending:
             self.weights.local[0] = float("nan")
-        serial = self.offer(method.clock.fragment_of(method.outer.slot))
-        method.counters.tokens = [serial << (SERIAL_BITS * self.island)] * len(method.fragments)
+        serial = self.offer(method.loop.clock.fragment_of(method.outer.slot))
+        method.loop.counters.tokens = [serial << (SERIAL_BITS * self.island)] * len(method.loop.fragments)
         method.send(method.outer.slot)
 
     def poll(self) -> None:
         method = self.method
         if not self.alive or method.outer is None or self.healing:
             return None
-        if not method.flights:
+        if not method.loop.flights:
             return self.make_way()
-        parent, flight = method.outer.lineage, method.flights[0]
-        outcome = method.poll(flight, 0)
+        parent, flight = method.outer.lineage, method.loop.flights[0]
+        outcome = method.syncs.gateway.poll(flight, 0)
         if outcome is None:
             return None
         if outcome.status == "failed" and not flight.finite:
@@ -269,7 +272,7 @@ class Actor:
         if outcome.status == "committed":
             self.met.add(flight.fragment)
             self.sim.truth.committed(self.island, parent, method.outer.lineage, outcome)
-            if method.data.reassigns or self.island in outcome.positions:
+            if method.loop.data.reassigns or self.island in outcome.positions:
                 self.pending = []
         self.outcome = outcome
         return self.settle()
@@ -288,11 +291,14 @@ class Actor:
             return
         sim = self.sim
         assert self.method.outer is not None
-        flight, before = self.method.flights[0], (self.method.outer.describe(), self.method.session.rejoins)
+        flight, before = (
+            self.method.loop.flights[0],
+            (self.method.outer.describe(), self.method.loop.session.rejoins),
+        )
         try:
             self.method.settle(self.outcome, 0, 0.0)
         except Resumable:  # no donor is available yet
-            self.method.flights.insert(0, flight)
+            self.method.loop.flights.insert(0, flight)
             self.healing = True
             sim.net.at(WINDOW_S, self.settle)
             return
@@ -300,7 +306,7 @@ class Actor:
         self.forget()
         self.healing = False
         self.transport.publish(self.method.outer)
-        if self.method.flights:  # the island is behind and no peer published the slot, so it was resent
+        if self.method.loop.flights:  # the island is behind and no peer published the slot, so it was resent
             return
         if sim.random.random() < sim.save:
             self.save()
@@ -407,8 +413,8 @@ class Schedule:
             make_transport=make, feed=feed, ledger=ledger, settings=self.settings,
         )  # fmt: skip
         method = DiLoCo(setup)
-        method.retry_s = 0.0
-        make(method.session.wire.merge)
+        method.syncs.retry_s = 0.0
+        make(method.loop.session.wire.merge)
         actor = Actor(self, island, incarnation, feed, weights, method, transport[0], ledger)
         self.actors[island] = actor
         self.every.append(actor)

@@ -111,8 +111,8 @@ class CutIsland:
 
     @property
     def transport(self) -> GlooTransport:
-        assert isinstance(self.method.session.transport, GlooTransport)
-        return self.method.session.transport
+        assert isinstance(self.method.loop.session.transport, GlooTransport)
+        return self.method.loop.session.transport
 
     @torch.no_grad()
     def train(self) -> None:

@@ -23,7 +23,7 @@ from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import adaptive, shares, slots
 from torchtitan_diloco.outer.codec import integer
 from torchtitan_diloco.outer.optim import base
-from torchtitan_diloco.semi_sync import streaming_loop
+from torchtitan_diloco.semi_sync import loop_state, streaming_loop
 from torchtitan_diloco.semi_sync.methods import diloco
 
 TRANSPORTS = ("gloo", "hub")
@@ -175,10 +175,10 @@ FAULTS = [
     Fault("the rebase rounds in another order", parameters, REBASE, "values.add_(base - before)", EVEN),
     Fault("the rebase mixes the present values", parameters, "base = before.float() * alpha", "base = held.float() * alpha",
           MIXED),
-    Fault("the rebase keeps the sent steps in the count", streaming_loop, "-overdue.steps, -overdue.tokens", "0, 0", EVEN),
-    Fault("an early send is applied early", diloco, "apply_at=self.clock.due(slot) +", "apply_at=self.setup.trace.step +",
+    Fault("the rebase keeps the sent steps in the count", loop_state, "-snapshot.steps, -snapshot.tokens", "0, 0", EVEN),
+    Fault("an early send is applied early", diloco, "apply_at=loop.clock.due(slot) +", "apply_at=self.setup.trace.step +",
           PACED),
-    Fault("a send comes too early", streaming_loop, "would_delay(step, ", "would_delay(step + 4, ", PACED),
+    Fault("a send comes too early", diloco, "would_delay(step, ", "would_delay(step + 4, ", PACED),
     Fault("a buffer is rebased like a parameter", parameters, "if shard.piece.spec.is_averaged:", "if False:", AVERAGED),
     Fault("no fade", adaptive, FADE, "fade = 1.0", EVEN),
     Fault("the fade ignores its setting", adaptive, FADE, "fade = min(1.0, (1 - done) / FADE)", EVEN),
@@ -191,8 +191,8 @@ FAULTS = [
     Fault("weights by tokens", shares, "math.sqrt(tokens) if", "float(tokens) if", EVEN),
     Fault("a fixed step's weights", outer_schema, '"adaptive" if outer.adaptive else merge.weight', "merge.weight", EVEN),
     Fault("weights by the batch alone", shares, "math.sqrt(tokens) if", "math.sqrt(tokens * 8 / steps) if", PACED),
-    Fault("skipped steps count as trained", streaming_loop, "self.loss_guard.skip(reached - step)",
-          "[self.counters.count_step(0) for _ in range(reached - step)]", PACED),
+    Fault("skipped steps count as trained", streaming_loop, "loop.loss_guard.skip(reached - step)",
+          "[loop.counters.count_step(0) for _ in range(reached - step)]", PACED),
     Fault("int4 rounds towards zero", integer, "scaled.round_()", "scaled.trunc_()", EVEN),
     Fault("int4 rounds its scale to the nearest", integer, ".add_(self._below).bitwise_and_", ".add_(0x7FFF).bitwise_and_",
           EVEN),

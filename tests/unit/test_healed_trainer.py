@@ -57,8 +57,8 @@ def run(folder: Path, **options: Any) -> Seen:
             float(lr) for s in self.lr_schedulers.schedulers for lr in s.get_last_lr()
         ]
         if seen.first is None:
-            fragment = self.method.fragments[0]  # type: ignore[attr-defined]
-            seen.first = self.method.parameters.snapshot(fragment).clone()  # type: ignore[attr-defined]
+            fragment = self.method.loop.fragments[0]  # type: ignore[attr-defined]
+            seen.first = self.method.loop.parameters.snapshot(fragment).clone()  # type: ignore[attr-defined]
             seen.anchor = self.method.outer.states[0].anchor.clone()  # type: ignore[attr-defined]
         return forward(self, **batch)
 

@@ -162,23 +162,19 @@ class SemiSync(ABC):
         setup: The settings, the model's parameters and the island's connections.
     """
 
-    taken = 0
-    """Number of times the island loaded another island's state, which may have moved it back to an earlier step."""
     _outdated_checkpoints = 0
-    rollbacks: tuple[Rollback, ...] = ()
-    """The rollbacks that the island has followed."""
-
     inherited_tokens: int | None = None
-    """In a branch of a run with a token budget, the tokens that it had merged."""
+    """In a branch of a run with a token budget, the tokens that it had merged. They are set before ``begin``."""
     inherited_amendments: tuple[Amendment, ...] = ()
     """In a branch, the amendments of the initial outer state. They are set before ``begin``."""
 
     @abstractmethod
     def __init__(self, setup: Setup) -> None: ...
 
-    def inherit_tokens(self, tokens: int) -> None:
-        """Count ``tokens`` of the budget as spent by the initial weights. Called before ``begin``."""
-        self.inherited_tokens = tokens
+    @property
+    def rollbacks(self) -> tuple[Rollback, ...]:
+        """The rollbacks that the island has followed."""
+        return ()
 
     def begin(self, progress: int) -> int:
         """Start the run at ``progress`` from pretrained weights, and return the corresponding island step.
@@ -242,7 +238,7 @@ class SemiSync(ABC):
 
     def checkpoint_revision(self) -> int:
         """Return a number that distinguishes the island's states at the same step. Identical on all ranks."""
-        return self.taken + self._outdated_checkpoints
+        return self._outdated_checkpoints
 
     def pause(self) -> None:  # noqa: B027 - most methods have nothing under way between inner steps
         """Finalize pending work before the island checkpoints and stops."""

@@ -1,4 +1,4 @@
-"""What a rejected island does if the cause may be the run's learning rate, and not a fault of its own.
+"""Act on the guard's rejection of an island, whose cause may be the run's learning rate and not a fault of its own.
 
 Only a committed slot adopts an amendment, and no slot commits while the guard rejects every island. A rejected island
 therefore takes a lower ``amend --lr-scale`` at once. The slot that merges its next delta then adopts the request.
@@ -8,45 +8,25 @@ import logging
 import math
 import os
 from collections import deque
-from collections.abc import Callable
 from itertools import pairwise
 
 from torchtitan_diloco.observe.events import ALL_REJECTED, AWAITS_CORRECTION
-from torchtitan_diloco.observe.requests import asked
-from torchtitan_diloco.outer.amendments import AMENDABLE, LR_SCALE
-from torchtitan_diloco.outer.settings_in_effect import settings_in_effect, with_pending
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.loop_state import LoopState
-from torchtitan_diloco.semi_sync.resets import Resets
+from torchtitan_diloco.semi_sync.loss_guard import Verdict
 from torchtitan_diloco.semi_sync.session import POLL_S
 
 logger = logging.getLogger(__name__)
 
 
-def lower_scale(loop: LoopState, than: float) -> float:
-    """Return the latest ``--lr-scale`` that this site or the hub has received if it is lower, or else 0. Gateway only."""
-    folder = loop.setup.trace.folder
-    transport = loop.session_calls.session.transport
-    at_hub = (transport and transport.requested_scales) or {}
-    pending = {name: {LR_SCALE: scale} for name, scale in at_hub.items()} | (asked(folder) if folder else {})
-    usable = {name: each for name, each in pending.items() if AMENDABLE[LR_SCALE](each.get(LR_SCALE))}
-    scale: float = settings_in_effect({}, with_pending(loop.live_config.agreed, usable))[LR_SCALE]
-    return scale if scale < than else 0.0
-
-
 class Corrections:
-    """Lowers a rejected island's learning rate, and decides how the island leaves after too many rejections.
+    """Resets a rejected island, lowers its learning rate, and decides how it leaves after too many rejections.
 
     The training threads of all ranks make each call together.
-
-    Args:
-        find: Has the result of ``lower_scale`` for a limit. It is called on the gateway.
     """
 
-    def __init__(self, loop: LoopState, resets: Resets, find: Callable[[float], float]) -> None:
+    def __init__(self, loop: LoopState) -> None:
         self._loop = loop
-        self._resets = resets
-        self._find = find
         self._first_scale = math.inf  # when this job joined
         self._joined_at = 0  # the run's standing then
         self._standings: deque[int] = deque(maxlen=3)  # at this job's latest rejections
@@ -61,7 +41,7 @@ class Corrections:
             calls.wait(self._poll_hub)
         self._first_scale = loop.lr_scale()
         self._joined_at = calls.ask(lambda session: session.state.standing)
-        self.after_check()
+        self._after_check()
         is_still_rejected = is_requeued and loop.rejected_scale
         if is_still_rejected and self._joined_at <= calls.ask(lambda session: session.restored_standing):
             self._stop("the run has not changed since the guard stopped this island")
@@ -74,16 +54,40 @@ class Corrections:
             return None
         return True
 
-    def after_check(self) -> None:
+    def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> Verdict:
+        """Judge the island's weights before it sends for ``slot`` or stops. Reset it if they are rejected.
+
+        With ``may_exit``, raises Rejected if that has happened too often. The verdict is deferred only if the island
+        trains on, after ``step`` or the step that it ``skips_to``.
+        """
+        loop = self._loop
+        can_wait = max(step, skips_to) < loop.clock.last_step and not loop.data.idle
+        verdict = loop.loss_guard.check(step, loop.own_interval(slot), can_wait)
+        if verdict.outlier and loop.session:
+            loop.session.guard.risen(loop.clock.fragment_of(slot), slot, verdict)
+        if verdict.is_rejected:
+            loop.reset_for_probation()
+            loop.data.discard(loop.outer)
+            self._after_rejection(may_exit)
+        else:
+            self._after_check()
+        return verdict
+
+    def reset_rejected(self) -> None:
+        """Reset the island after the guard has rejected its delta. Raises Rejected if that has happened too often."""
+        self._loop.reset_for_probation()
+        self._after_rejection(may_exit=not self._loop.complete())
+
+    def _after_check(self) -> None:
         """Follow the guard's verdict. A probation begins again after a correction, since its steps had the old rate."""
         loop = self._loop
         if loop.loss_guard.verdict.action == "send":
             loop.rejected_scale = 0.0
         if self._take_correction():
-            self._resets.after_rejection()
+            loop.reset_for_probation()
             loop.data.discard(loop.outer)
 
-    def after_rejection(self, may_exit: bool) -> None:
+    def _after_rejection(self, may_exit: bool) -> None:
         """Call once the island is reset. Raises Rejected if that has happened too often while the others were merged."""
         loop = self._loop
         loop.rejected_scale = max(loop.rejected_scale, loop.lr_scale())
@@ -109,7 +113,7 @@ class Corrections:
         if not (loop.rejected_scale or loop.corrected_scale):
             return False
         limit = max(loop.rejected_scale, loop.adopted_scale())
-        loop.corrected_scale = loop.session_calls.ask(lambda _: self._find(limit))
+        loop.corrected_scale = loop.session_calls.ask(lambda _: loop.find_correction(limit))
         if not 0 < loop.corrected_scale < loop.rejected_scale:
             return False
         logger.info("the rejected island takes `amend --lr-scale %g` at once", loop.corrected_scale)

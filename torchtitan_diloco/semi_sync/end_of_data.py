@@ -40,16 +40,17 @@ def leave_without_data(
     return not awaited
 
 
-def _has_no_hub(loop: OuterLoop) -> bool:
-    return loop.session_calls.ask(lambda session: isinstance(session.transport, GlooTransport))
+def _has_no_hub(method: OuterLoop) -> bool:
+    return method.loop.session_calls.ask(lambda session: isinstance(session.transport, GlooTransport))
 
 
-def _hand_over(loop: OuterLoop, save: Callable[[], None]) -> list[int]:
+def _hand_over(method: OuterLoop, save: Callable[[], None]) -> list[int]:
     """Leave once a peer has the model. Return the islands of which one must still take it.
 
     This requests no drain, so that a signal or the walltime can end the wait.
     """
-    loop.pause()
+    loop = method.loop
+    method.pause()
     transport = loop.session.transport if loop.session else None
     handover = None
     if isinstance(transport, GlooTransport):
@@ -61,9 +62,9 @@ def _hand_over(loop: OuterLoop, save: Callable[[], None]) -> list[int]:
     if on_gateway(Handover.begin):
         save()  # first, because the job may be killed while it waits
         on_gateway(Handover.wait)
-        loop.leave("drain")
+        method.leave("drain")
     else:
-        loop.leave("drain")
+        method.leave("drain")
         save()
     awaited: list[int] = loop.group.broadcast(handover and handover.awaited())
     return awaited

@@ -25,11 +25,11 @@ from torchtitan_diloco.semi_sync.entry_plan import (
     Situation,
     plan_entry,
 )
+from torchtitan_diloco.semi_sync.forks import Saved
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.healing import CatchUp, StateChange
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync
-from torchtitan_diloco.semi_sync.resets import Resets
 from torchtitan_diloco.semi_sync.skipped_steps import log_loaded_step, log_skipped_steps
 
 logger = logging.getLogger(__name__)
@@ -40,6 +40,9 @@ class Entry:
 
     After an entry, the weights, the pending syncs and the data positions all belong to the gateway's outer state.
 
+    Args:
+        checkpoint: The method's ``state``, with which the gateway stores a conflicting history.
+
     Attributes:
         gateway: None on the other ranks.
         situation: That of the latest entry.
@@ -47,10 +50,9 @@ class Entry:
 
     gateway_class = EntryGateway
 
-    def __init__(self, loop: LoopState, resets: Resets) -> None:
+    def __init__(self, loop: LoopState, checkpoint: Callable[[], Saved]) -> None:
         self._loop = loop
-        self._resets = resets
-        self.gateway = self.gateway_class(loop, loop.session) if loop.session else None
+        self.gateway = self.gateway_class(loop, loop.session, checkpoint) if loop.session else None
         self._calls = GatewayCalls(loop.setup, loop.session, self.gateway)
         self.situation: Situation | None = None
 
@@ -165,7 +167,7 @@ class Entry:
             plan.data, loop.outer, joined.present, has_open_slots=loop.has_open_slots()
         )
         if not owns_samples:
-            self._resets.after_lost_lease()
+            loop.reset_after_lost_lease()
 
         if plan.situation is Situation.FORKED:  # otherwise the next job would resume the abandoned history
             loop.setup.request_checkpoint()

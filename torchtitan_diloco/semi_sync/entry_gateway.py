@@ -8,6 +8,7 @@ import torch
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.outer.origin import AWAITED, RANDOM, Origin
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.semi_sync.forks import Saved
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.session import Loaded, Session
@@ -22,9 +23,10 @@ class EntryGateway:
     methods run in the training thread.
     """
 
-    def __init__(self, loop: LoopState, session: Session) -> None:
+    def __init__(self, loop: LoopState, session: Session, checkpoint: Callable[[], Saved]) -> None:
         self._loop = loop
         self.session = session
+        self._checkpoint = checkpoint
         self._final: OuterState | None = None  # a copy of the final state while the island serves it
 
     # ---- the island's own outer state --------------------------------------------------------------------------------
@@ -51,9 +53,10 @@ class EntryGateway:
             feed = loop.setup.feed
             batches = loop.setup.batches
             positions = feed.positions() if feed else batches.inherited if batches else {}
-            tokens = loop.initial_tokens(loop.begun)
             slot = loop.clock.reached(step)
-            self.session.state.begin(loop.begun, slot, positions, tokens, loop.inherited_amendments)
+            self.session.state.begin(
+                loop.begun, slot, positions, loop.initial_tokens, loop.initial_amendments
+            )
 
     def accept_rollback_in_place(self, step: int) -> None:
         """Keep the restored checkpoint, with its unmerged steps, if it is the target of a requested rollback."""
@@ -78,7 +81,7 @@ class EntryGateway:
         self, reach: Callable[[int], Joined], step: int, sent: Mapping[int, PendingSync]
     ) -> Callable[[], Loaded | None]:
         """Start ``reach(step)`` under ``forks.join_preserving_fork``, and return a function that polls it."""
-        return self.session.start_loading(reach, step, self._loop.state, sent, self.restarts_all())
+        return self.session.start_loading(reach, step, self._checkpoint, sent, self.restarts_all())
 
     def needs_rewarm(self) -> bool:
         """Return whether an inner optimizer without moments is about to update trained weights."""

@@ -19,7 +19,7 @@ def global_model(method: SemiSync, setup: Setup, reach: float = 0.0) -> Iterator
     setup.replica.reshard()
     shards = setup.replica.tensors(moments=False) if fragments else []
     saved = [shard.to("cpu", copy=True) for shard in shards]
-    load = method.data_path.load if isinstance(method, OuterLoop) else setup.parameters.scatter
+    load = method.loop.data_path.load if isinstance(method, OuterLoop) else setup.parameters.scatter
     try:
         with setup.replica.masters.left_alone():
             for fragment, values in fragments:

@@ -1,24 +1,26 @@
 """The state of an outer loop, with the operations that keep its parts consistent."""
 
 import math
-from abc import abstractmethod
 from collections.abc import Sequence
 
 import torch
+from safetensors.torch import save_file
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.routing import Shards
+from torchtitan_diloco.observe.requests import asked
 from torchtitan_diloco.observe.tokens import Cause
-from torchtitan_diloco.outer.amendments import Amendment
+from torchtitan_diloco.outer.amendments import AMENDABLE, LR_SCALE, Amendment
 from torchtitan_diloco.outer.budget import Budget, merged_tokens
-from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.rollback import Rollback
+from torchtitan_diloco.outer.settings_in_effect import settings_in_effect, with_pending
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock, own_steps
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.outer_factory import build_optimizer, with_lr_factors
-from torchtitan_diloco.semi_sync.base import SemiSync, Setup
-from torchtitan_diloco.semi_sync.budget import BudgetTracker, MergedTokens, tokens_before
+from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.budget import BudgetTracker, MergedTokens
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.counted_data import CountedData
 from torchtitan_diloco.semi_sync.counters import FailureLimit, WorkCounters
@@ -26,7 +28,7 @@ from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.gateways.build import build_gateways
 from torchtitan_diloco.semi_sync.healing import CatchUp
-from torchtitan_diloco.semi_sync.leased_data import LeasedData
+from torchtitan_diloco.semi_sync.leased_data import DUPLICATE, LeasedData
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
 from torchtitan_diloco.semi_sync.loss_guard import LossGuard
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
@@ -38,16 +40,26 @@ from torchtitan_diloco.semi_sync.session import Session
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
 
 
-class LoopState(SemiSync):
+class LoopState:
     """What one rank knows of the island's outer loop. It belongs to the training thread.
 
     The ranks agree on ``clock``, ``counters``, ``next_slot`` and the slots in ``flights``, so they start the same
     collectives without asking each other. The outer state, the transport and the compressor are in ``session``, which
     only the gateway has. The other ranks learn its results through ``session_calls``.
+
+    Args:
+        optimizer: Takes the place of the outer optimizer in the settings.
     """
 
     begun: int | None = None
     """Initial run progress, with pretrained weights."""
+    initial_tokens = 0
+    """The tokens of the budget that those weights have already spent."""
+    initial_amendments: tuple[Amendment, ...] = ()
+    """The amendments that a branch inherits."""
+    taken = 0
+    """Number of times the island loaded another island's state, which may have moved it back to an earlier step."""
+    rollbacks: tuple[Rollback, ...] = ()
     is_reopened = False
     """Whether the island had completed the run, and has stopped before it could follow a rollback."""
     rejected_scale = 0.0
@@ -55,7 +67,7 @@ class LoopState(SemiSync):
     corrected_scale = 0.0
     """A lower ``lr_scale`` that the island uses before the run does, or 0. See ``corrections``."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: Setup, optimizer: OuterOptimizer | None = None) -> None:
         config = setup.config
         self.setup = setup
         self.group = setup.group
@@ -65,13 +77,13 @@ class LoopState(SemiSync):
         self.clock = self.clock.with_budget(Budget.of(setup.tokens, config.overlap, config.traits.hub_clock))
         self.budget = BudgetTracker(setup, setup.tokens) if setup.tokens else None
         self.live_config = LiveConfig(config, setup.trace, setup.steps)
-        self.optimizer = with_lr_factors(self.make_optimizer(), config.merge, self.fragments)
+        self.optimizer = with_lr_factors(optimizer or self._make_optimizer(), config.merge, self.fragments)
         self.counters = WorkCounters(len(self.fragments))
         self.next_slot = 0  # to send
         self.flights: list[PendingSync] = []  # in slot order
         self.failure_limit = FailureLimit(config.max_failed_slots)
         self.catch_up = CatchUp()
-        self.data_path, self.storage, self._wire = build_gateways(setup, self.fragments, self.make_wire)
+        self.data_path, self.storage, wire = build_gateways(setup, self.fragments, self._make_wire)
         self.snapshots = SentSnapshots(self.fragments, self.data_path, self.counters)
         self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rewarm_steps)
         self.loss_guard = LossGuard(setup)
@@ -82,7 +94,7 @@ class LoopState(SemiSync):
         founders = None if blocks else config.num_islands
         self.data = self._make_data(founders)
         self.session = (
-            Session(setup, self.fragments, self._wire, self.token_account) if self.group.is_gateway else None
+            Session(setup, self.fragments, wire, self.token_account) if self.group.is_gateway else None
         )
         self.session_calls = GatewayCalls(setup, self.session, self.session)
 
@@ -94,25 +106,15 @@ class LoopState(SemiSync):
             return CountedData(setup, setup.batches, founders)
         return DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, founders)
 
-    @property
-    def outer(self) -> OuterState | None:
-        """The outer state, for collectives that take it from the gateway."""
-        return self.session.outer if self.session else None
-
-    @abstractmethod
-    def take_over(self, flight: PendingSync) -> None:
-        """Continue training from the anchor of a committed slot. Called on all ranks."""
-
-    def make_optimizer(self) -> OuterOptimizer:
+    def _make_optimizer(self) -> OuterOptimizer:
         """Build the outer optimizer. Raises UserError."""
         try:
             return build_optimizer(self.setup.config.outer, self.clock)
         except ValueError as error:
             raise UserError(str(error)) from error
 
-    def make_wire(self) -> Compressor:
+    def _make_wire(self) -> Compressor:
         """Build the compressor, which encodes deltas and keeps their error feedback."""
-        setup = self.setup
         config = self.setup.config
         # Ranks other than the gateway only validate the settings.
         fragments = self.fragments if self.group.is_gateway else ()
@@ -120,36 +122,106 @@ class LoopState(SemiSync):
             config.codec,
             config.merge,
             fragments,
-            setup.run_id,
-            setup.island,
+            self.setup.run_id,
+            self.setup.island,
             config.num_islands,
             config.optimizer_state,
             config.traits.hub_clock,
             config.outer,
         )
 
+    @property
+    def outer(self) -> OuterState | None:
+        """The outer state, for collectives that take it from the gateway."""
+        return self.session.outer if self.session else None
+
     # ---- parameters --------------------------------------------------------------------------------------------------
 
-    def _anchor(self, index: int) -> torch.Tensor | None:
+    def anchor(self, index: int) -> torch.Tensor | None:
         return self.outer.states[index].anchor if self.outer else None
+
+    def take_over(self, flight: PendingSync) -> None:
+        """Mix the anchor of a committed slot into the local parameters, and keep the steps since the sync's snapshot."""
+        index = flight.fragment
+        alpha = self.setup.config.mix_alpha
+        snapshot = flight.snapshot
+        # A token budget can end the run at a slot that was sent earlier. No delta would carry the steps since.
+        if snapshot is None or (flight.sent and self.is_final(flight)):
+            self.begin_at_anchor(index, alpha)
+        else:
+            self.parameters.rebase(self.fragments[index], snapshot.values, self.fetch_anchor(index), alpha)
+            self.counters.add(index, -snapshot.steps, -snapshot.tokens)
+        self.moments.apply(self.outer, index, flight.slot)
 
     def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:
         """Set a fragment to ``alpha * local + (1 - alpha) * anchor`` and reset its counters."""
-        self.data_path.load(self.fragments[index], self._anchor(index), alpha)
+        self.data_path.load(self.fragments[index], self.anchor(index), alpha)
         self.counters.reset(index)
 
     def fetch_anchor(self, index: int) -> Shards:
         """Return this rank's shards of a fragment's anchor."""
-        return self.data_path.fetch(self.fragments[index], self._anchor(index))
+        return self.data_path.fetch(self.fragments[index], self.anchor(index))
 
-    def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
-        return [(fragment, self._anchor(fragment.index)) for fragment in self.fragments]
+    def dump(self, name: str, flats: list[tuple[int, torch.Tensor]]) -> None:
+        """Write flat fragments, given with their indices, for ``debug.dump_sends``. A row range is ``name[start:stop]``."""
+        folder = self.setup.dump_sends
+        assert folder is not None
+        folder.mkdir(parents=True, exist_ok=True)
+        views = (each for index, flat in flats for each in self.fragments[index].views(flat))
+        tensors = {piece.name: view.contiguous() for piece, view in views}
+        last = flats[-1][0]
+        counts = {"steps": self.counters.steps[last], "tokens": self.counters.tokens[last], "fragment": last}
+        save_file(tensors, folder / f"{name}.safetensors", {key: str(value) for key, value in counts.items()})
+
+    # ---- resets ------------------------------------------------------------------------------------------------------
+
+    def discard_progress(self, cause: Cause) -> None:
+        """Load all anchors, because every fragment has trained on the same steps, and count the tokens as lost.
+
+        The outer state, the island's step and the inner optimizer stay as they are.
+        """
+        indices = range(len(self.fragments))
+        for flight in self.flights:
+            flight.overdue = None  # snapshot again from the reset weights
+        for index in indices:
+            self.begin_at_anchor(index)
+        self.snapshots.restart(self.flights, indices)
+        self.count_lost(cause)
+
+    def reset_damaged(self, cause: Cause) -> None:
+        """Also drop the inner optimizer's moments, which would damage the weights again."""
+        self.discard_progress(cause)
+        if self.setup.replica is not None:
+            self.setup.replica.drop_moments()
+            self.rewarm.start()
+
+    def reset_for_probation(self) -> None:
+        """Reset a rejected island, and put it on probation if the guard judges its loss."""
+        self.reset_damaged("rejected")
+        if self.loss_guard.is_active:
+            self.loss_guard.begin_probation(self.own_interval(self.next_slot))
+            self.rewarm.start(self.setup.rollback_rewarm_steps)
+
+    def reset_after_lost_lease(self) -> None:
+        """Discard progress on samples that another island may merge, and read the island's present leases instead."""
+        self.discard_progress("duplicate")
+        cause = DUPLICATE.format(self.setup.island)
+        self.data.reread(self.outer, cause, has_open_slots=self.has_open_slots())
+
+    def drop_unmerged_steps(self) -> None:
+        """End with the run's model. A budget can end the run at a slot that the island has missed or trained past."""
+        for index, steps in enumerate(self.counters.steps):
+            if steps:
+                self.begin_at_anchor(index)
+                self.count_lost("run_ended", [index])
 
     # ---- progress ----------------------------------------------------------------------------------------------------
 
-    def initial_tokens(self, progress: int) -> int:
-        """Return the tokens of the budget that pretrained weights at ``progress`` have already spent."""
-        return self.inherited_tokens or tokens_before(progress, self.setup.steps, self.setup.tokens or 0)
+    def count_step(self, tokens: int) -> None:
+        """Add an inner step to each fragment's counters, which determine the merge weights."""
+        self.counters.count_step(tokens)
+        self.token_account.train(tokens)
+        self.data.stepped(self.outer)
 
     def follow_run(self, agreed: tuple[Amendment, ...], merged: MergedTokens | None = None) -> None:
         """Apply the run's adopted amendments and, unless None, its merged tokens."""
@@ -189,16 +261,18 @@ class LoopState(SemiSync):
         """Return whether the outcome of a pending sync is still unknown."""
         return any(not flight.landed for flight in self.flights)
 
+    def is_final(self, flight: PendingSync) -> bool:
+        """Return whether the run has no later slot for the fragment."""
+        return flight.slot + len(self.fragments) >= self.clock.slots
+
     def complete(self) -> bool:
         return not (self.flights or self.is_reopened) and self.next_slot >= self.clock.slots
 
-    def progress(self, step: int) -> int:
-        return self.clock.progress(step)
+    def own_interval(self, slot: int) -> int:
+        """Return the island's inner steps per sync interval at a slot, if it skips none."""
+        return own_steps(self.clock.every(slot), self.clock.sync_every, self.setup.sync_every)
 
-    def schedule_step(self, step: int) -> int:
-        if self.budget is None:
-            return self.progress(step)
-        return self.budget.schedule_step(self.clock, step, self.counters.tokens)
+    # ---- the inner learning rate -------------------------------------------------------------------------------------
 
     def lr_scale(self) -> float:
         return min(self.adopted_scale(), self.corrected_scale or math.inf)
@@ -207,9 +281,13 @@ class LoopState(SemiSync):
         # A resumed island may know of a slot whose result is not due yet.
         return self.live_config.lr_scale(self.flights[0].slot if self.flights else self.next_slot)
 
-    def own_interval(self, slot: int) -> int:
-        """Return the island's inner steps per sync interval at a slot, if it skips none."""
-        return own_steps(self.clock.every(slot), self.clock.sync_every, self.setup.sync_every)
-
-    def last_step(self) -> int:
-        return self.clock.last_step
+    def find_correction(self, than: float) -> float:
+        """Return the latest ``--lr-scale`` that this site or the hub has received if it is lower, or else 0. Gateway only."""
+        folder = self.setup.trace.folder
+        transport = self.session_calls.session.transport
+        at_hub = (transport and transport.requested_scales) or {}
+        pending = {name: {LR_SCALE: scale} for name, scale in at_hub.items()}
+        pending |= asked(folder) if folder else {}
+        usable = {name: each for name, each in pending.items() if AMENDABLE[LR_SCALE](each.get(LR_SCALE))}
+        scale: float = settings_in_effect({}, with_pending(self.live_config.agreed, usable))[LR_SCALE]
+        return scale if scale < than else 0.0

@@ -1,10 +1,6 @@
-"""Partition the model into fragments, and dump their values for offline verification."""
+"""Partition the model into fragments."""
 
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-
-import torch
-from safetensors.torch import save_file
+from collections.abc import Sequence
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import UserError
@@ -46,17 +42,3 @@ def partition(
     except ValueError as error:
         setting = "module_fqns_per_fragment" if explicit else f"fragments = {config.fragments}"
         raise UserError(f"semi_sync.{setting}: {error}") from error
-
-
-def dump(
-    path: Path,
-    fragments: Sequence[Fragment],
-    flats: Sequence[tuple[int, torch.Tensor]],
-    counts: Mapping[str, int],
-) -> None:
-    """Write fragments by tensor name, with ``counts`` as metadata. A row range is named ``name[start:stop]``."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    tensors = {
-        piece.name: view.contiguous() for index, flat in flats for piece, view in fragments[index].views(flat)
-    }
-    save_file(tensors, path, metadata={name: str(value) for name, value in counts.items()})

@@ -15,9 +15,8 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.exchange.transport import LineageSuperseded, Outcome, Transport
-from torchtitan_diloco.island.data_path import DataPath, Gather, gathered
+from torchtitan_diloco.island.data_path import Gather, gathered
 from torchtitan_diloco.island.lifecycle.drain import Phase
-from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.outcome import IDLE, Failure
@@ -25,20 +24,20 @@ from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.state import OuterStep
 from torchtitan_diloco.runtime import time
-from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
-from torchtitan_diloco.semi_sync.counters import WorkCounters
-from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
 from torchtitan_diloco.semi_sync.guard import DeltaGuard, round_fields
+from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync, trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S, Session
-from torchtitan_diloco.semi_sync.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.waiting import report
 
 logger = logging.getLogger(__name__)
 
 REJECTED = "was an outlier or not finite"
 FIRST_POLL_S = 0.1
+REMIND_S = 60.0  # seconds between warnings during an outage
+
+Subtract = Callable[[torch.Tensor], PseudoGradient]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +57,7 @@ class OutgoingDelta:
     flight: PendingSync
     header: Header
     anchor: torch.Tensor
-    subtract: Callable[[], PseudoGradient]
+    subtract: Subtract
     moments: Mapping[str, Gather]
     outer_step: OuterStep
     wire: Compressor
@@ -73,7 +72,7 @@ class OutgoingDelta:
             payload = self._withhold()
         else:
             # 1. Set up the subtraction, which the encoder runs tile by tile in ``PseudoGradient.read``.
-            delta = self.subtract()
+            delta = self.subtract(self.anchor)
             moments = {name: gathered(gather) for name, gather in self.moments.items()}
             delta.finite &= all(all(map_parts(is_finite, moment)) for moment in moments.values())
 
@@ -95,7 +94,7 @@ class OutgoingDelta:
     def _withhold(self) -> torch.Tensor:
         flight = self.flight
         # The other ranks send their shards in any case, so the gateway has to receive them.
-        self.subtract()
+        self.subtract(self.anchor)
         for gather in self.moments.values():
             gather()
         flight.report = self.guard.report(flight.fragment, 0.0, 0, self.header.version, [self.anchor])
@@ -109,64 +108,52 @@ class StreamingGateway:
     checkpoint sees it in only some of them.
     """
 
-    def __init__(
-        self, setup: Setup, session: Session, path: DataPath, data: DataAssignment, account: TokenAccount
-    ) -> None:
-        self._setup = setup
+    def __init__(self, loop: LoopState, session: Session) -> None:
+        self._loop = loop
+        self._setup = loop.setup
         self._session = session
-        self._path = path
-        self._data = data
-        self._account = account
-        self.reminded = -math.inf
-        """Monotonic time of the last warning about an overdue result."""
+        self._reminded = -math.inf  # monotonic time of the last warning about an overdue result
 
     @property
     def transport(self) -> Transport:
         assert self._session.transport is not None
         return self._session.transport
 
-    def offer(
-        self,
-        flight: PendingSync,
-        counters: WorkCounters,
-        asked: dict[str, Changes],
-        delta: Callable[[], PseudoGradient],
-        moments: Mapping[str, Gather],
-        interval: int,
-    ) -> None:
-        """Write the header now, and leave the rest to the data path. Fills in the gateway's fields of ``flight``.
-
-        ``interval`` is the number of inner steps in a sync interval.
-        """
+    def offer(self, flight: PendingSync, subtract: Subtract, moments: Mapping[str, Gather]) -> None:
+        """Write the header now, and leave the rest to the data path. Fills in the gateway's fields of ``flight``."""
+        loop = self._loop
         slot = flight.slot
         index = flight.fragment
         outer = self._session.state
-        header = self._session.header(
-            index, slot, counters, finite=True, asked=asked, **self._data.header(outer, interval=interval)
-        )
+        asked = loop.live_config.wanted(slot, loop.clock, loop.data.sources())
+        samples = loop.data.header(outer, interval=loop.own_interval(slot))
+        header = self._session.header(index, slot, loop.counters, finite=True, asked=asked, **samples)
         if flight.withheld:
             # A slot that reassigns the shards skips the samples of an unusable delta. Otherwise a later header does.
-            steps = max(1, header.steps) if self._data.reassigns else 0
+            steps = max(1, header.steps) if loop.data.reassigns else 0
             header = replace(header, steps=steps, tokens=0, finite=not steps)
-        is_permanent = not (self._data.reassigns or flight.withheld)
-        self._account.send(index, slot, header.tokens, header.positions if is_permanent else None)
+        is_permanent = not (loop.data.reassigns or flight.withheld)
+        loop.token_account.send(index, slot, header.tokens, header.positions if is_permanent else None)
         outgoing = OutgoingDelta(
             flight=flight,
             header=header,
             anchor=outer.states[index].anchor,
-            subtract=delta,
+            subtract=subtract,
             moments=moments,
-            outer_step=self._path.prefetching(outer.fragments[index], outer.outer_step(index, slot)),
+            outer_step=loop.data_path.prefetching(outer.fragments[index], outer.outer_step(index, slot)),
             wire=self._session.wire,
             guard=self._session.guard,
             transport=self.transport,
         )
         flight.resets = self._session.guard.resets
         flight.version = header.version
-        flight.offered = self._path.submit(outgoing.send)
+        flight.offered = loop.data_path.submit(outgoing.send)
 
     def poll(self, flight: PendingSync, patient: bool) -> Outcome | None:
-        """Wait briefly for the slot's outcome, and commit it. See ``StreamingLoop.poll``."""
+        """Wait briefly for the slot's outcome, apply it to the outer state and return it; return None while it is unknown.
+
+        Unless ``patient``, return an "open" outcome immediately when the transport is cut off.
+        """
         outer = self._session.state
         index = flight.fragment
         if not wait([flight.offered], POLL_S).done:
@@ -191,6 +178,7 @@ class StreamingGateway:
         if flight.withheld and outcome.failure is Failure.NO_FINITE_DELTA:
             # ``offer`` has marked the withheld delta as not finite only to have its samples skipped.
             outcome = replace(outcome, **IDLE._asdict())
+        self._reminded = -math.inf  # any outage has ended
         self._commit(flight, outcome)
         # The outcome is broadcast, and the anchor reaches the ranks through the data path instead.
         return replace(outcome, advance=None)
@@ -206,15 +194,15 @@ class StreamingGateway:
             self._session.wire.settle(index, flight.slot, committed=committed, counted=counted)
         parent = outer.lineage
         positions = outer.committed_positions()
-        outcome.apply(outer, index)  # calls ``OuterState.commit``
+        outcome.apply(outer, index)
         if committed:
             self._session.recipients = sorted(outcome.members)
         if committed or outcome.status == "failed":
             state = outer.states[index]
-            self._account.settle(index, flight.slot, counted, state.version, state.lineage)
+            self._loop.token_account.settle(index, flight.slot, counted, state.version, state.lineage)
             self._session.guard.settle(index, outcome, flight.report, flight.resets)
         if committed:
-            self._data.committed(
+            self._loop.data.committed(
                 parent, positions, outer, outcome, REJECTED if outcome.rejected or flight.withheld else ""
             )
         self.transport.publish(outer)
@@ -231,7 +219,7 @@ class StreamingGateway:
 
     def withdraw(self) -> None:
         if self._session.transport:
-            self._path.flush()  # an offer that is still being encoded would escape the withdrawal
+            self._loop.data_path.flush()  # an offer that is still being encoded would escape the withdrawal
             self.transport.withdraw()
 
     def record(self, flight: PendingSync, outcome: Outcome, stall_s: float, **fields: Any) -> None:
@@ -252,15 +240,12 @@ class StreamingGateway:
             **fields,
         )
 
-    def warn_of_outage(self, slots: Sequence[int], remind_s: float) -> None:
-        if time.monotonic() - self.reminded >= remind_s:
-            self.reminded = time.monotonic()
+    def warn_of_outage(self, slots: Sequence[int]) -> None:
+        if time.monotonic() - self._reminded >= REMIND_S:
+            self._reminded = time.monotonic()
             if waiting := self.transport.waiting():
                 report(self._setup.trace, waiting)
             logger.warning(
                 "training continues without the result of slot %s until it arrives",
                 ", ".join(map(str, slots)),
             )
-
-    def end_outage(self) -> None:
-        self.reminded = -math.inf

@@ -49,7 +49,7 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
                         f"training.tokens: {point.stored.folder} has merged {tokens:,} tokens already, and they "
                         "count towards the budget; raise training.tokens"
                     )
-                method.inherit_tokens(tokens)
+                method.inherited_tokens = tokens
             if setup.cooldown_start:
                 warnings += point.cooldown_warnings(_own_lr(checkpoints))
             if checkpoints.inherits_amendments and point.amended():
@@ -57,7 +57,7 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
         if DATALOADER not in checkpoints.exclude_from_loading:
             warnings += _seek(point, setup, keep=wanted(DATALOADER))
     if checkpoints.changes_optimizer and isinstance(method, OuterLoop):
-        method.rewarm.start(setup.rollback_rewarm_steps)
+        method.loop.rewarm.start(setup.rollback_rewarm_steps)
     if checkpoints.began_with is not None:
         warnings = [f"{SETTING}: {warning}" for warning in warnings]
         for warning in warnings if setup.group.is_gateway else ():
@@ -84,11 +84,12 @@ def _inherit_amendments(
         raise inherited
     for key, pair in inherited.changes.items():
         assert isinstance(method, OuterLoop)
+        clock = method.loop.clock
         slot = 0
         if key == SYNC_EVERY:  # the branch's first slot is already scheduled
-            slot = method.clock.reached(method.clock.own_step(progress)) + 1
+            slot = clock.reached(clock.own_step(progress)) + 1
             try:
-                require_exchange({key: pair}, slot - 1, method.clock, setup.config.overlap, setup.steps)
+                require_exchange({key: pair}, slot - 1, clock, setup.config.overlap, setup.steps)
             except ValueError:
                 inherited.warnings.append(
                     f"the run's {key} was amended to {pair[1]}, which does not fit the branch's fragments, overlap or "
@@ -162,7 +163,7 @@ class BranchRecord:
         if self._is_gateway and isinstance(setup.feed, CorpusDataLoader):
             self._fixed["order"] = asdict(_order_of(setup.feed))
         if self._is_gateway and isinstance(method, OuterLoop):
-            self._fixed["layout"] = layout_of(method.fragments)
+            self._fixed["layout"] = layout_of(method.loop.fragments)
 
     def added_to(self, state: State, step: int) -> State:
         """Return the method's ``state`` at the island's ``step``, with the record."""

@@ -162,9 +162,9 @@ def early_download(transport: TransportConfig, method: OuterLoop) -> EarlyDownlo
     setup = method.setup
     if not (setup.group.is_gateway and transport.kind == "hub" and setup.config.traits.shared_anchor):
         return None
-    sizes = [fragment.numel for fragment in method.fragments]
+    sizes = [fragment.numel for fragment in method.loop.fragments]
     return EarlyDownload(
-        transport, setup.run_id, Member(setup.island, setup.incarnation), sizes, method.storage
+        transport, setup.run_id, Member(setup.island, setup.incarnation), sizes, method.loop.storage
     )
 
 
@@ -175,7 +175,7 @@ def ends_run(method: SemiSync, setup: Setup, step: int, folder: Path) -> bool:
     if isinstance(method, NoSync) and setup.tokens:
         return bool(saved.get("tokens", 0) >= setup.tokens)
     if isinstance(method, OuterLoop) and (outer := saved.get("outer")):
-        clock = method.clock.amended(agreed_in(outer))
+        clock = method.loop.clock.amended(agreed_in(outer))
         return step >= clock.last_step and outer["slot"] >= clock.slots
     return step >= (method.last_step() or setup.steps)
 

@@ -257,7 +257,7 @@ def stall_the_disk(run, monkeypatch, seconds):
 
 @pytest.mark.parametrize("run", [4], indirect=True)
 def test_an_island_trains_on_while_its_disk_stalls_and_announces_only_what_is_written(run, monkeypatch):
-    primary = run.sites[0].method.session.transport._connection.primary
+    primary = run.sites[0].method.loop.session.transport._connection.primary
     stall_the_disk(run, monkeypatch, 200)
     stop(run, run.sites[3])
     assert training(run) == run.sites[:3]
@@ -320,7 +320,7 @@ def test_a_crash_during_an_outage_of_the_lighthouse_does_not_stop_the_other_isla
 
 def test_an_island_saves_if_its_walltime_and_its_wait_for_the_lighthouse_end_together(run):
     site = run.sites[0]
-    run.clock.run(60, lambda: site.method.flights)
+    run.clock.run(60, lambda: site.method.loop.flights)
     site.step_s = PATIENCE_S + 20
     run.network.stop_lighthouse()
     run.run(30)

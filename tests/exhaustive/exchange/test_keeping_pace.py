@@ -64,7 +64,7 @@ def test_the_fast_site_does_not_wait_and_no_token_is_lost(tmp_path, slowness, fr
         fast, slow = busy(run)
         assert fast >= least[0] and slow >= least[1], (fast, slow)
         for site in run.sites:
-            counts = site.method.token_account.counts()
+            counts = site.method.loop.token_account.counts()
             assert not counts.lost and counts.merged > 0.7 * site.trained
 
 

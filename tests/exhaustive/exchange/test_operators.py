@@ -213,7 +213,7 @@ def test_the_overtaken_work_is_lost_without_an_alert_and_one_fork_is_kept(run):
         run.start_job(small, 250)
         run.run(320)
         lost += lead
-        counts = small.method.token_account.counts()
+        counts = small.method.loop.token_account.counts()
         assert counts.lost["fork"] == pytest.approx(lost, abs=run.config.sync_every)
         assert len(list(small.folder.glob("*/forks/*"))) == 1
         report = audit_run([small.folder])

@@ -23,6 +23,7 @@ from torchtitan_diloco.outer.shares import Weight
 from torchtitan_diloco.semi_sync import Setup, make_method
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.streaming_gateway import StreamingGateway
 
 WINDOWS = 10
 SIZES = {
@@ -128,27 +129,28 @@ def train_ours(folder: Path, case: Case, plans: Sequence[Plan]) -> tuple[Anchors
             make_transport=partial(TurnsTransport, net=turns.net, turns=turns),
         )
         method = make_method(setup)
-        method.session.wire = Float64Wire(method.fragments, setup.config.merge.weight)
+        method.loop.session.wire = Float64Wire(method.loop.fragments, setup.config.merge.weight)
         assert isinstance(method, DiLoCo)
         methods.append(method)
         method.join(0)
     turns.net.run(1.0)
     anchors: Anchors = [[] for _ in range(case.fragments)]
+    gateway = methods[0].syncs.gateway
 
-    def poll(flight: PendingSync, timeout_s: float = 0.0) -> Outcome | None:
+    def poll(flight: PendingSync, patient: bool) -> Outcome | None:
         """The first island's, keeping every anchor."""
-        outcome = DiLoCo.poll(methods[0], flight, timeout_s)
+        outcome = StreamingGateway.poll(gateway, flight, patient)
         if outcome is not None and outcome.status == "committed":
             assert methods[0].outer is not None
             anchors[flight.fragment].append(methods[0].outer.states[flight.fragment].anchor.numpy())
         return outcome
 
-    methods[0].poll = poll  # type: ignore[method-assign]
+    gateway.poll = poll  # type: ignore[method-assign]
 
     def train(island: int) -> None:
         plan, method = plans[island], methods[island]
         for step in range(plan.steps):
-            inner_step(method.parameters, *batch(island, step, plan.rows))  # type: ignore[arg-type]
+            inner_step(method.loop.parameters, *batch(island, step, plan.rows))  # type: ignore[arg-type]
             assert method.after_inner_step(step + 1, plan.rows * ROW) == step + 1
 
     turns.run([partial(train, island) for island in range(len(plans))])
@@ -159,7 +161,7 @@ def train_ours(folder: Path, case: Case, plans: Sequence[Plan]) -> tuple[Anchors
     starts = dict(zip(SIZES, np.cumsum([0, *SIZES.values()])[:-1], strict=True))
     positions = [
         np.concatenate([starts[p.spec.name] + np.arange(p.start, p.stop) for p in fragment.pieces])
-        for fragment in methods[0].fragments
+        for fragment in methods[0].loop.fragments
     ]
     return anchors, positions
 

@@ -98,7 +98,7 @@ def test_one_island_alone_is_reproduced(tmp_path):
 
 def test_an_island_that_trains_in_bfloat16_is_reproduced(tmp_path):
     islands = run_memory(tmp_path, Case(), [Plan(7, 24), Plan(7, 24, dtype="bfloat16")])
-    coarse = {1: frozenset(islands[1].method.parameters.specs)}
+    coarse = {1: frozenset(islands[1].method.loop.parameters.specs)}
     check_run(tmp_path, [0, 1], Case().outer(), coarse=coarse)
     with pytest.raises(Mismatch, match="slot 0, digest"):
         check_run(tmp_path, [0, 1], Case().outer())

@@ -29,12 +29,12 @@ STREAMING = Case(fragments=3, overlap=1)
 QUARTER = Case(fragments=2, overlap=1, alpha=0.25)
 SEVERAL = Case(fragments=3, overlap=4)
 FIRST_APPLY = """        step = self.apply(step, at_once)
-        while self.next_slot <"""
-SEND_FIRST = """        while self.next_slot < self.clock.reached(step) and not self.withdrawn:
-            self.send(self.next_slot)
-            self.next_slot += 1
+        while loop.next_slot <"""
+SEND_FIRST = """        while loop.next_slot < loop.clock.reached(step) and not self.syncs.withdrawn:
+            self.send(loop.next_slot)
+            loop.next_slot += 1
         step = self.apply(step, at_once)
-        while self.next_slot <"""
+        while loop.next_slot <"""
 
 FAULTS = [
     Fault("sign of the delta", delta, "torch.sub(start[place], values, ", "torch.sub(values, start[place], ", PLAIN),
@@ -93,19 +93,19 @@ FAULTS = [
     Fault("a slot due one step late", slots, "step * self.fragments * self.sync_every // every",
           "(step - 1) * self.fragments * self.sync_every // every", STREAMING),
     Fault("fewer slots at the end", slots, "self.slots if step >= last", "self._regular + 1 if step >= last", STREAMING),
-    Fault("applied one step early", diloco, "self.clock.due(slot) + self.setup.config.overlap",
-          "self.clock.due(slot) + self.setup.config.overlap - 1", STREAMING),
-    Fault("applied one step late", diloco, "self.clock.due(slot) + self.setup.config.overlap",
-          "self.clock.due(slot) + self.setup.config.overlap + 1", STREAMING),
+    Fault("applied one step early", diloco, "loop.clock.due(slot) + self.setup.config.overlap",
+          "loop.clock.due(slot) + self.setup.config.overlap - 1", STREAMING),
+    Fault("applied one step late", diloco, "loop.clock.due(slot) + self.setup.config.overlap",
+          "loop.clock.due(slot) + self.setup.config.overlap + 1", STREAMING),
     Fault("applied after sending", diloco, FIRST_APPLY, SEND_FIRST, STREAMING),
-    Fault("only one result applied", diloco, "while self.flights:", "for _ in self.flights[:1]:", SEVERAL),
+    Fault("only one result applied", diloco, "while loop.flights:", "for _ in loop.flights[:1]:", SEVERAL),
     Fault("counters of the fragment not restarted", loop_state, "self.counters.reset(index)", "pass", STREAMING),
     Fault("counters of all fragments restarted", counters, "self.steps[index] = 0",
           "self.steps = [0] * len(self.steps)", STREAMING),
     Fault("counters restarted at the send", loop_state, "self.counters.reset(index)",
           "self.counters.steps[index] = self.setup.config.overlap", STREAMING),
-    Fault("delta from the anchor of another fragment", diloco, "PseudoGradient(fragment, state.anchor, local())",
-          "PseudoGradient(fragment, state.anchor.roll(1), local())", STREAMING),
+    Fault("delta from the anchor of another fragment", diloco, "PseudoGradient(fragment, anchor, local())",
+          "PseudoGradient(fragment, anchor.roll(1), local())", STREAMING),
     Fault("base version stale", session, '"version": state.version,',
           '"version": state.version - (self._setup.island == 1),', STREAMING),
     Fault("anchor of another fragment scattered", loop_state, "return self.outer.states[index].anchor if",

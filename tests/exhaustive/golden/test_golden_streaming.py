@@ -41,7 +41,7 @@ def test_an_island_that_trains_in_bfloat16_mixes_and_rounds_as_the_reference(tmp
     plans = [Plan(8, 25), Plan(8, 25, rows=3, dtype="bfloat16")]
     case = Case(fragments=4, overlap=3, alpha=0.25)
     islands = run_memory(tmp_path, case, plans)
-    coarse = {1: frozenset(islands[1].method.parameters.specs)}
+    coarse = {1: frozenset(islands[1].method.loop.parameters.specs)}
     check_run(tmp_path, [0, 1], case.outer(), paces=paces(plans), coarse=coarse)
 
 

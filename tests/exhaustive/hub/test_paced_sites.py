@@ -29,7 +29,7 @@ def test_all_sites_stay_busy_before_and_after_an_outage_of_the_hub(tmp_path):
                 for i, site in enumerate(run.sites)
             ]
             assert min(busy) > 0.9, (begin, busy)
-        assert not any(site.method.token_account.counts().lost for site in run.sites)
+        assert not any(site.method.loop.token_account.counts().lost for site in run.sites)
 
 
 @pytest.mark.parametrize("seed", single_seeds(ci=1, slow=11, sweep=300))

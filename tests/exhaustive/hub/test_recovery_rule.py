@@ -60,7 +60,7 @@ def test_a_cut_off_island_keeps_its_job_until_the_offline_timeout_and_loses_no_w
         search.require_merges(300)
         search.require_sound_history()
         if method == "decoupled":  # "diloco" overwrites the fragment whose result it has missed
-            assert site.method.token_account.counts().lost == {}
+            assert site.method.loop.token_account.counts().lost == {}
 
 
 @METHODS
@@ -158,7 +158,7 @@ def test_a_long_download_through_a_spool_is_no_fault(run_of):
         search.require_merges(200)
         heal = site.link.begin("outages")  # the mirror is busy with one large response
         search.clock.run(3 * STEP_S)
-        link: SpoolLink = site.method.session.transport._connection.link
+        link: SpoolLink = site.method.loop.session.transport._connection.link
         name = f"log.0.job1.{link._requests['log'].sequence}.{64 * '0'}.bin.partial"
         (site.link.site / STAGING).mkdir()
         for size in range(1, 100):

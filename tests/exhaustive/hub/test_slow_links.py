@@ -146,7 +146,7 @@ def test_a_site_takes_the_quicker_of_the_log_and_the_state(tmp_path, is_running,
     with two_sites(tmp_path, **absence) as run:
         run.run_until(back + 1600)
         downloaded = sum(event["bytes"] for event in events(tmp_path / "island-2", "heal")) * run.scale
-        replayed = len(run.sites[2].method.session.transport.replayed)
+        replayed = len(run.sites[2].method.loop.session.transport.replayed)
         assert (downloaded > 118e9) == takes_state and replayed < 22 and run.lag(2) <= 1
 
 

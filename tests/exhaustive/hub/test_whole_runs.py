@@ -79,7 +79,7 @@ def test_a_spool_site_restores_a_lost_hub_without_the_dead_site(tmp_path, monkey
         run.faults(run.lost)["crash"]()
         run.sites[
             1
-        ].method.session.transport._session._overdue = False  # as if it had never waited for the other
+        ].method.loop.session.transport._session._overdue = False  # as if it had never waited for the other
         run.deployment.lose_state()()
         run.require_end(3000)
 
@@ -95,7 +95,9 @@ def restored_from_a_spool_site(folder, link):
         heal = run.sites[1].link.begin("outages")  # so that island 0 has the longer history
         run.clock.run(1000)
         for site in run.sites:
-            site.method.session.transport._session._overdue = False  # as if it had never waited for the other
+            site.method.loop.session.transport._session._overdue = (
+                False  # as if it had never waited for the other
+            )
         run.deployment.lose_state()()
         run.injected["lost hub state"] += 1
         heal()

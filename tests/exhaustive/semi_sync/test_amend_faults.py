@@ -46,4 +46,6 @@ def test_one_fault_at_every_message_about_the_slots_that_change_it(
             method = island.method
             assert method.outer is not None and method.complete() and island.step == STEPS
             assert method.outer.describe() == first.describe()
-            assert method.clock == run.islands[0].method.clock and method.live_config.agreed == (amendment,)
+            assert method.loop.clock == run.islands[
+                0
+            ].method.loop.clock and method.loop.live_config.agreed == (amendment,)

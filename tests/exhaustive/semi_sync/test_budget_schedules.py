@@ -39,6 +39,6 @@ def test_all_islands_end_at_the_same_slot(tmp_path, seed):
     state, spent = network.hub.run.state, fleet.sites[0].tokens
     assert abs(state.merged_tokens - spent) < 3 * H * TOKENS
     for site in fleet.sites:
-        if site.method.budget.tokens == spent:  # otherwise it had finished before the budget was raised
+        if site.method.loop.budget.tokens == spent:  # otherwise it had finished before the budget was raised
             assert site.method.outer.describe()["fragments"] == state.describe()["fragments"]
-            assert site.method.clock.slots == state.slot
+            assert site.method.loop.clock.slots == state.slot

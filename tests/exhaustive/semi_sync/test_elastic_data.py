@@ -152,7 +152,7 @@ def test_a_site_with_a_long_round_trip_loses_little_near_the_ends_of_epochs(flee
     far = fleet.add(1, 1, [source(samples=400)], upload_s=20)
     fleet.run()
     fleet.check()
-    assert far.method.token_account.counts().merged > 0.8 * far.trained
+    assert far.method.loop.token_account.counts().merged > 0.8 * far.trained
 
 
 def test_the_leases_at_the_end_of_a_budget_leave_few_samples_for_a_branch_to_skip(fleet_of):

@@ -189,9 +189,8 @@ def test_peers_reach_the_same_verdict_without_a_hub(islands, size):
         net.run(1.0)
     assert len({loop.outer.lineage for loop in loops}) == 1
     assert all(weight[3] == 0 for learner in learners for weight in learner.model)
-    assert ["rejected" in loop.token_account.counts().lost for loop in loops] == [False] * (islands - 1) + [
-        True
-    ]
+    rejected = ["rejected" in method.loop.token_account.counts().lost for method in loops]
+    assert rejected == [False] * (islands - 1) + [True]
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def test_the_slowest_site_keeps_training_and_its_work_is_merged(recipe, tmp_path
         merged, useful = run.tokens(slowest.island.id, began)
         share = useful / run.possible_tokens(slowest.island.id, run.clock.now - began)
         print(f"{run}: {share:.1%} of the slowest site's possible tokens are useful")
-        assert share >= 0.95 and useful == merged and not slowest.method.token_account.counts().lost
+        assert share >= 0.95 and useful == merged and not slowest.method.loop.token_account.counts().lost
 
 
 @pytest.mark.timeout(1200)
@@ -43,7 +43,7 @@ def test_queues_and_a_long_outage_cost_the_decoupled_recipe_only_the_work_of_the
         assert KEPT * run.plan.interval_s < 22 * HOUR_S, "LUMI's state becomes too old to compare"
         run.run_until(40 * HOUR_S, lambda: len(run.endings) == 6)
     assert [reason for _, reason in run.endings] == 3 * ["walltime"] + 3 * ["done"]
-    lost = [site.method.token_account.counts().lost for site in run.sites]
+    lost = [site.method.loop.token_account.counts().lost for site in run.sites]
     # The site's leases lapse during the outage, so its last steps before the heal may read another site's samples.
     assert lost[0].pop("stale") + lost[0].pop("duplicate", 0) < run.possible_tokens(
         0, outage.seconds + HOUR_S / 2

@@ -119,7 +119,7 @@ def test_error_feedback_survives_a_stop(fleet_of, queue_s, monkeypatch):
     site = fleet.sites[1]
     fleet.run(fleet.sites[0].run_job, partial(chain, site, iter([28.5, 1000]).__next__, lambda: queue_s))
     for index in range(2):
-        residual = site.method.session.wire.residuals()[f"residual.{index}"]
+        residual = site.method.loop.session.wire.residuals()[f"residual.{index}"]
         assert -residual[3] == pytest.approx(0.001 * site.trained / TOKENS, abs=1e-4)
 
 

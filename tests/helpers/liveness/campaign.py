@@ -265,7 +265,7 @@ class Campaign:
     def _is_stalled(self, site):
         """Whether a member has waited for a slot for far longer than it takes to notice a cut."""
         has_trained = site.is_running and site.stepped_at > site.process.started and not site.has_no_data
-        if not has_trained or site.done or site.method.session.must_rejoin():
+        if not has_trained or site.done or site.method.loop.session.must_rejoin():
             return False
         return self.clock.now - max(site.stepped_at, self.calm_since) > 3 * TRANSPORT.exchange_timeout_s
 

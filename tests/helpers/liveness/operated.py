@@ -399,7 +399,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         if not site.has_model or site.method is None:
             return False
         agreed = agreed_in(site.saved_state)
-        is_spent = site.saved_state["slot"] >= site.method.clock.amended(agreed).slots
+        is_spent = site.saved_state["slot"] >= site.method.loop.clock.amended(agreed).slots
         return is_spent and not self._asks_for_more(site)
 
     # ---- what an operator does -------------------------------------------------------------------------------------
@@ -718,7 +718,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         # A site that has lost at the end continues its own history if the winner is purged.
         if site in self.purged or (self.purged and list(site.folder.glob("*/lost.json"))):
             return math.inf
-        has_gone_back = site.method.rollbacks or "fork" in site.method.token_account.counts().lost
+        has_gone_back = site.method.rollbacks or "fork" in site.method.loop.token_account.counts().lost
         # A site that overtakes after a crash cannot learn whether the winner has the deltas that it had last sent.
         has_gone_back = has_gone_back or site.island.id in self.overtakers
         return 2 * self.config.sync_every * site.learner.batch_size if has_gone_back else 0
@@ -741,7 +741,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
     def _require_alert(self):
         """Require that a site that has finished without the publisher says so."""
         for site in self.finished_sites():
-            recipients = site.method.session.recipients
+            recipients = site.method.loop.session.recipients
             if recipients is not None and site.publisher not in recipients and not self._is_published():
                 assert self.has_alert(site), (
                     f"island {site.island.id} raises no alert for the absent publisher"

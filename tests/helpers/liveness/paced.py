@@ -75,7 +75,7 @@ class PacedCampaign(Campaign):
             # An island that joins or is rolled back just before a budget's end takes a step number before that end is known.
             assert 0 <= site.step - method.last_step() <= self.config.sync_every
             assert method.schedule_step(site.step) >= 0.95 * site.steps
-            counts = method.token_account.counts()
+            counts = method.loop.token_account.counts()
             assert (
                 counts.merged + sum(counts.lost.values()) == counts.trained == self.counted[site.island.id]
             ), (counts, self.counted)
@@ -84,5 +84,5 @@ class PacedCampaign(Campaign):
                 for _ in range(held["version"]):
                     merged += self.merged[index, lineage].get(site.island.id, 0)
                     lineage, _ = self.commits[index, lineage]
-                error = abs(method.token_account.fragments[index].merged - merged)
+                error = abs(method.loop.token_account.fragments[index].merged - merged)
                 assert error <= self.account_error(site), f"island {site.island.id} miscounts {error} tokens"

@@ -46,8 +46,8 @@ def job(*, run: str, settings: str, heals: bool = False, per_pass: bool = False)
         if heals and trainer.step == HEALED - 2 and method.outer:
             earlier.append(copy.deepcopy(method.outer))
         if heals and trainer.step == HEALED:  # as if it had missed a slot
-            if method.session:
-                method.session.adopt(earlier.pop())
+            if method.loop.session:
+                method.loop.session.adopt(earlier.pop())
             method.run_entry.heal(trainer.step)
         if trainer.step == DAMAGED:
             trainer.model_parts[0].norm.weight.data.mul_(-5)

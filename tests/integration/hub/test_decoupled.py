@@ -197,7 +197,7 @@ def test_a_delta_is_merged_once_if_the_hub_loses_its_slot(
     config = config_of(2, {"quorum": 1 if is_late else 2, "max_staleness": 500})
     with serving(tmp_path / "hub") as hub:
         islands = start(config, ENDLESS, hub.url, hub.url)
-        waiting = [island.method.gateway for island in islands[received:]]
+        waiting = [island.method.loop.gateway for island in islands[received:]]
         for gateway in waiting:
             gateway.follower._allowed = -1
         require_all(islands, hub)
@@ -225,10 +225,10 @@ def test_a_restored_hub_does_not_presume_a_merge_in_a_slot_that_it_has_skipped(
         train(islands, lambda: island.merges_with(0) >= 2)
         # No slot may be open when the hub stops, or the next hub would merge its delta at once.
         method = island.method
-        train(islands, lambda: method.outer.slot == method.clock.reached(island.step + 1))
+        train(islands, lambda: method.outer.slot == method.loop.clock.reached(island.step + 1))
     outage_end = island.step + 40
     train(islands, lambda: island.step >= outage_end)
-    slots = island.method.gateway.transport._slots
+    slots = island.method.loop.gateway.transport._slots
     with serving(tmp_path / "empty", hub.port) as hub:
         run = hub._hub.run
         until(lambda: len(getattr(hub._hub.rounds, "announced", ())) == 2)
@@ -246,9 +246,9 @@ def test_a_restored_hub_does_not_presume_a_merge_in_a_slot_that_it_has_skipped(
 def test_an_island_beyond_the_log_loads_the_state_while_training(start: Start, tmp_path: Path) -> None:
     with serving(tmp_path / "hub") as hub:
         islands = fast, cut_off = start(config_of(2), ENDLESS, hub.url, hub.url)
-        cut_off.method.gateway.follower._allowed = -1
+        cut_off.method.loop.gateway.follower._allowed = -1
         train(islands, lambda: fast.merges_with(0) >= 8 and events(cut_off.folder, "heal"))
-        cut_off.method.gateway.follower.allow(ENDLESS, 0)
+        cut_off.method.loop.gateway.follower.allow(ENDLESS, 0)
         merges = fast.merges_with(1)
         train(islands, lambda: fast.merges_with(1) >= merges + 3)
         finish(islands)
@@ -358,7 +358,7 @@ def test_a_stopped_island_is_merged_once_although_the_hub_restarts(
             resumed.method.restore(*saved[0])
             with closing(resumed):
                 resumed.join()
-                assert resumed.method.token_account.counts().merged == 20 * stops.toy.trained
+                assert resumed.method.loop.token_account.counts().merged == 20 * stops.toy.trained
                 merges = stays.merges_with(1)
                 train([stays, resumed], lambda: stays.merges_with(1) > merges)
                 finish([stays, resumed])

@@ -30,4 +30,4 @@ def test_a_fault_is_rejected(start, tmp_path, method, way):  # noqa: F811
         train(islands, lambda: steps == ENDLESS and events(faulty.folder, "outlier"))
         assert finish(islands).abs().max() < 10
     assert {event["rejected"] for event in events(faulty.folder, "outlier")} == {True}
-    assert faulty.method.token_account.counts().lost["rejected"] > 0
+    assert faulty.method.loop.token_account.counts().lost["rejected"] > 0

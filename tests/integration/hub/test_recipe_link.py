@@ -79,7 +79,7 @@ def over_sockets(run, folder, missed):
         together([site.join for site in first])
         link.rate = HARDWARE.hub * GBIT * TCP_EFFICIENCY * SPEED_UP * PARAMETERS / run.scenario.parameters
         turn = lambda: hub.service.hub.run.state.turn
-        lag = lambda: (turn() - late.method.session.transport._session.published.turn) / FRAGMENTS
+        lag = lambda: (turn() - late.method.loop.session.transport._session.published.turn) / FRAGMENTS
         figures = {}
 
         def join_late():
@@ -94,7 +94,7 @@ def over_sockets(run, folder, missed):
         late.train(0)  # with other weights it needs the state, as after a long queue
         together([*(partial(site.run, figures.__len__) for site in first), join_late, measure], 800)
         for number, site in enumerate(sites):
-            assert not site.method.token_account.counts().lost
+            assert not site.method.loop.token_account.counts().lost
             assert all(state.anchor[number] > 0 for state in late.method.outer.states)
     return figures
 

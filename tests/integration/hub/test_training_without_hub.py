@@ -46,8 +46,8 @@ class Trained:
         step = self.method.join(0)
         while step < STEPS:
             if step == die_at:
-                assert isinstance(self.method.session.transport, HubTransport)
-                kill(self.method.session.transport)
+                assert isinstance(self.method.loop.session.transport, HubTransport)
+                kill(self.method.loop.session.transport)
                 return
             time.sleep(STEP_S)
             for parameter in self.model.parameters():
@@ -104,9 +104,11 @@ def test_they_do_so_while_a_hub_that_is_back_waits_for_an_island_that_died_meanw
         make_hub(folder=tmp_path / "syncer", port=hub.port)
         until_step([survivor], STEPS - 1)  # in less than 2 s, and the hub waits for 8
         assert survivor.method.outer is not None
-        assert survivor.method.outer.slot < survivor.method.clock.reached(25), "none without the victim"
+        assert survivor.method.outer.slot < survivor.method.loop.clock.reached(25), "none without the victim"
 
     together([stop_the_hub, survivor.train, lambda: victim.train(die_at=20)])
     assert survivor.made == STEPS, "no step is made again"
-    assert survivor.method.outer is not None and survivor.method.outer.slot == survivor.method.clock.slots
+    assert (
+        survivor.method.outer is not None and survivor.method.outer.slot == survivor.method.loop.clock.slots
+    )
     survivor.method.leave("done")

@@ -75,11 +75,11 @@ def test_an_island_that_went_back_to_another_s_state_resumes_from_there_and_not_
 
     def back_at_9(self: DiLoCoTrainer, data: Any) -> None:
         train_step(self, data)
-        if self.step == to + 1 and self.method.taken:
+        if self.step == to + 1 and self.method.checkpoint_revision():
             raise KeyboardInterrupt
         if self.step == 9:
             self.step = to
-            self.method.taken += 1
+            self.method.mark_checkpoint_outdated()
 
     with monkeypatch.context() as patch:
         patch.setattr(DiLoCoTrainer, "train_step", back_at_9)

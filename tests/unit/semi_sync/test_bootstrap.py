@@ -43,7 +43,7 @@ def with_history(number: int, folder: Path, net: MemoryNet, value: float, slots:
     for slot in range(slots):
         advance = state.outer_step(0, slot)(Merged.of(torch.zeros(SIZE)))
         state.commit(slot, 0, advance, [number], 100, {}, {number: {}})
-    method.session.outer, method.next_slot = state, slots
+    method.loop.session.outer, method.loop.next_slot = state, slots
     return method
 
 
@@ -60,7 +60,11 @@ def come(*joins: tuple[float, DiLoCo, int]) -> list[int]:
 def values(method: DiLoCo) -> list[float]:
     """All different values of the island's parameters and its anchor."""
     assert method.outer is not None
-    held = [whole(present) for f in method.fragments if (present := method.parameters.present(f)) is not None]
+    held = [
+        whole(present)
+        for f in method.loop.fragments
+        if (present := method.loop.parameters.present(f)) is not None
+    ]
     return torch.cat([*held, *(s.anchor for s in method.outer.states)]).unique().tolist()
 
 

@@ -48,7 +48,7 @@ def assert_ended(fleet, budget, islands=2, sites=None):
     assert budget <= state.merged_tokens < budget + islands * H * TOKENS
     for site in sites or fleet.sites:
         assert site.done and site.method.outer.describe()["fragments"] == state.describe()["fragments"]
-        assert site.method.clock.slots == state.slot
+        assert site.method.loop.clock.slots == state.slot
 
 
 def test_an_island_that_learns_of_the_end_while_it_stops_saves_the_final_model(
@@ -66,7 +66,7 @@ def test_an_island_that_learns_of_the_end_while_it_stops_saves_the_final_model(
         withdraw(client)
 
     def is_cut_off(client):
-        return client is site.method.session.transport and not stopping
+        return client is site.method.loop.session.transport and not stopping
 
     def result_unless_cut_off(client, slot, seconds):
         return fleet.clock.sleep(seconds) if client.is_cut_off else result(client, slot, seconds)

@@ -26,9 +26,9 @@ def test_it_continues_beside_the_others_where_they_would_wait_long_for_what_it_m
     learner = Learner(0, tmp_path, turns, config=SemiSyncConfig(sync_every=10, num_islands=1))
     learner.join()
     method = learner.method
-    assert method.session.transport is not None
-    monkeypatch.setattr(method.session.transport, "reached", lambda: others, raising=False)
-    method.catch_up.late, method.catch_up.stepped = True, None
+    assert method.loop.session.transport is not None
+    monkeypatch.setattr(method.loop.session.transport, "reached", lambda: others, raising=False)
+    method.loop.catch_up.late, method.loop.catch_up.stepped = True, None
     learner.train(10)
     assert learner.steps == steps
-    assert not method.catch_up.late
+    assert not method.loop.catch_up.late

@@ -114,4 +114,4 @@ def test_an_island_that_is_alone_in_its_run_has_nobody_to_help(tmp_path):
     turns.run([partial(first.train, STEPS)])
     again = Island(0, Turns(MemoryNet()), tmp_path, "second", num_islands=1)
     again.join(first.saved())
-    assert again.step == STEPS and again.method.session.transport is None
+    assert again.step == STEPS and again.method.loop.session.transport is None

@@ -25,7 +25,7 @@ class Run:
 
     def train(self, until=STEPS):
         for island in self.islands:
-            if island.method.session.transport is None:
+            if island.method.loop.session.transport is None:
                 island.join()
         self.turns.net.run(1.0)
         self.turns.run([partial(island.train, until) for island in self.islands])
@@ -113,8 +113,8 @@ def test_an_island_with_non_finite_moments_is_left_out_and_recovers(tmp_path):
 )  # fmt: skip
 def test_the_hub_rebuilds_the_layout_and_rejects_bad_settings(key, value, tmp_path):
     method = Run(all_features(1), tmp_path).islands[0].method
-    data = RunSpec.of("run", method.setup.settings, method.fragments, False).to_json()
-    assert RunSpec.from_json(data).merger().sizes(1, 3) == method.session.wire.merge.sizes(1, 3)
+    data = RunSpec.of("run", method.setup.settings, method.loop.fragments, False).to_json()
+    assert RunSpec.from_json(data).merger().sizes(1, 3) == method.loop.session.wire.merge.sizes(1, 3)
     data["settings"][f"semi_sync.{key}"] = value
     with pytest.raises(ValueError, match=r"semi_sync|malformed"):
         RunSpec.from_json(data)

@@ -96,7 +96,7 @@ def test_it_does_so_too_where_the_result_has_to_be_taken_as_the_run_s_state(hub:
     assert [values(a), values(b)] == [8.0 + 2, 8.0 + 6], (
         "slot 0: (4 + 12) / 2, and two steps since it was due"
     )
-    assert a.method.counters.steps == b.method.counters.steps == [2, 7]
+    assert a.method.loop.counters.steps == b.method.loop.counters.steps == [2, 7]
 
 
 SPARSE = CodecConfig(wire="topk_2bit", error_feedback=True)
@@ -116,7 +116,7 @@ def overdue_with_residual(hub: Hub, folder: Path, codec: CodecConfig) -> list[Le
 
 
 def residual(learner: Learner) -> torch.Tensor:
-    return learner.method.session.wire.residuals()["residual.0"]
+    return learner.method.loop.session.wire.residuals()["residual.0"]
 
 
 @pytest.mark.parametrize(
@@ -152,12 +152,12 @@ def test_an_overdue_slot_that_no_heal_settles_can_be_encoded_again(then, hub, tm
     monkeypatch.setattr(TurnsTransport, "heal", lambda *_: Joined(14))
     monkeypatch.setattr(TurnsTransport, "offer", lambda *_: None)
     if then == "retry":
-        method.retry_s = 0
-        method.settle(method.await_result(method.flights[0], at_once=True), 14, 0.0)
+        method.syncs.retry_s = 0
+        method.settle(method.syncs.await_result(method.loop.flights[0], at_once=True), 14, 0.0)
     else:
         method.pause()
         method.send(2)
-    (flight,) = method.flights
+    (flight,) = method.loop.flights
     flight.offered.result()  # raises if the earlier proposal is still open
     assert flight.slot == 2 and torch.equal(residual(a), before)
 
@@ -177,7 +177,9 @@ def test_a_late_result_leads_to_where_it_would_have_led_in_time(
         hub.away = False
         train(11)
         ends.append([values(learner, i) for learner in learners for i in range(2)])
-        steps = [(learner.method.counters.steps, learner.method.counters.tokens) for learner in learners]
+        steps = [
+            (learner.method.loop.counters.steps, learner.method.loop.counters.tokens) for learner in learners
+        ]
         assert steps == [([6, 2], [60, 20])] * 2
     assert ends[0] == ends[1]
 

@@ -135,7 +135,7 @@ def test_an_amended_interval_loses_no_step(tmp_path, every):
     run.train(STEPS)
     run.agree()
     for island in run.islands:
-        assert island.method.clock.every(island.method.clock.slots - 1) == every
+        assert island.method.loop.clock.every(island.method.loop.clock.slots - 1) == every
         assert island.model.weight.unique().tolist() == [1.5 * STEPS]
 
 
@@ -161,7 +161,7 @@ def test_a_stop_after_a_slot_has_committed_loses_no_step(fleet_of, overlap, save
         site.save_every = save_every
     stop_all(fleet, 13.5)
     assert stored_snapshots(fleet.sites[0]) == ["sent.0", "sent.1"][: 1 + overlap // 4]
-    assert all(flight.landed for flight in fleet.sites[0].method.flights)
+    assert all(flight.landed for flight in fleet.sites[0].method.loop.flights)
     fleet.run()
     assert_every_step_merged_once(fleet)
     assert stored_snapshots(fleet.sites[0]) == []
@@ -234,7 +234,7 @@ def stop_in_an_outage(fleet, begin):
             site.route.download_s = 1.0
         stop_all(fleet, fleet.sites[0].route.download_s + 13.5)
     fleet.run(partial(fleet.clock.sleep, 60))
-    assert all(site.method.snapshots.withdrawn for site in fleet.sites)
+    assert all(site.method.loop.snapshots.withdrawn for site in fleet.sites)
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
@@ -302,12 +302,12 @@ def test_a_heal_that_fetches_a_result_keeps_the_overlap_if_the_delta_was_merged(
     train, (a, b) = founded(tmp_path, config)
     train(5)
     together(b.turns, partial(b.train, 6))
-    monkeypatch.setattr(a.method.token_account, "reconcile", lambda *_: [0] * merged)
+    monkeypatch.setattr(a.method.loop.token_account, "reconcile", lambda *_: [0] * merged)
     hub.forgets = True
     for parameter in a.model.parameters():
         parameter.data += a.drift
     a.method.after_inner_step(6, a.tokens)
-    assert a.events("heal") and values(a) == 8 + 2 * merged and a.method.counters.steps[0] == 2 * merged
+    assert a.events("heal") and values(a) == 8 + 2 * merged and a.method.loop.counters.steps[0] == 2 * merged
 
 
 def test_a_failed_slot_leaves_all_of_its_steps_for_the_next(fleet_of, tmp_path, monkeypatch):

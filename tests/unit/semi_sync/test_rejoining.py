@@ -68,7 +68,7 @@ def test_a_heal_takes_weights_anchor_momentum_and_counters_and_the_next_round_is
     assert c.outer.describe() == a.outer.describe()
     assert torch.equal(parameters(c), anchor(a)), "the model trains on what the anchor is"
     assert c.step == a.step and c.method.next_slot == a.method.next_slot
-    assert c.method.counters.steps == c.method.counters.tokens == [0] * fragments
+    assert c.method.loop.counters.steps == c.method.loop.counters.tokens == [0] * fragments
     ends = 6 * fragments
     together(turns, *(partial(learner.train, ends) for learner in (a, b, c)))
     assert c.events("round")[-1]["participants"] == [0, 1, 2]

@@ -77,7 +77,7 @@ def test_owners_continue_from_a_checkpoint_with_their_residuals(kept, tmp_path):
 
 def test_error_feedback_may_begin_at_a_restart(tmp_path):
     """What was lost before is lost. But where it was on, nothing of it may be missing."""
-    (wire,) = (method.session.wire for method in started(tmp_path, [Bare()])[1])
+    (wire,) = (method.loop.session.wire for method in started(tmp_path, [Bare()])[1])
     wire.restore({"anchor.0": torch.ones(50)})
     assert not any(residual.any() for residual in wire.residuals().values())
     with pytest.raises(ValueError, match="the residual of fragment 1 is missing"):
@@ -95,7 +95,7 @@ def test_a_slot_that_the_run_has_gone_past_leaves_no_proposal_open(tmp_path):
     with torch.no_grad():
         model.first.add_(1.0)
     method.after_inner_step(1, 10)
-    assert [flight.slot for flight in method.flights] == [0]
+    assert [flight.slot for flight in method.loop.flights] == [0]
 
     def heal(step: int) -> Joined:
         assert method.outer is not None
@@ -103,6 +103,6 @@ def test_a_slot_that_the_run_has_gone_past_leaves_no_proposal_open(tmp_path):
         return Joined(step)
 
     method.run_entry.load(heal, 1)
-    assert method.flights == [] and method.next_slot == 5
+    assert method.loop.flights == [] and method.next_slot == 5
     train(0, model, method, range(2, 10))
     assert method.outer is not None and [state.version for state in method.outer.states] == [1, 2]

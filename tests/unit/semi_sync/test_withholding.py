@@ -16,8 +16,9 @@ from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.observe.tape import read_tape
 from torchtitan_diloco.semi_sync.entry import Entry
+from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
-from torchtitan_diloco.semi_sync.resets import Resets
+from torchtitan_diloco.semi_sync.streaming_loop import StreamingLoop
 
 METHODS = ("diloco", "decoupled")
 
@@ -90,7 +91,7 @@ def test_a_slot_that_reassigns_shards_waits_for_the_verdict(fleet_of, tmp_path, 
     fleet = fleet_of("diloco", learners, 40, sync_every=every, fragments=1, overlap=0)
     first, *others = fleet.sites
     fleet.run(lambda: first.run_job(stop_s) == "done" or first.run_job(), *(site.run_job for site in others))
-    assert first.done and first.method.data.reassigns and events(tmp_path / "island-0", "outlier") == []
+    assert first.done and first.method.loop.data.reassigns and events(tmp_path / "island-0", "outlier") == []
     lost = fleet.check_accounts()
     # A peer goes on without a stopped island, which loses its interval as after any stop.
     assert not lost["rejected"] and (not lost.total() or (peers and stop_s < 100))
@@ -106,13 +107,13 @@ def test_progress_that_awaits_a_verdict_at_the_end_of_the_run_is_merged(fleet_of
 
 def test_the_final_slots_of_a_probation_load_the_anchors_once(fleet_of, monkeypatch):
     steps = []
-    discard = Resets.discard_progress
+    discard = LoopState.discard_progress
 
     def counted(self, cause):
-        steps.append(self._loop.setup.trace.step)
+        steps.append(self.setup.trace.step)
         discard(self, cause)
 
-    monkeypatch.setattr(Resets, "discard_progress", counted)
+    monkeypatch.setattr(LoopState, "discard_progress", counted)
     fleet = fleet_of("diloco", [Scripted(0, range(21, 40), fragments=4)], 32, fragments=4)
     assert fleet.run() == ["done"] and steps.count(32) == 1
 
@@ -149,10 +150,10 @@ def test_the_warm_up_after_a_rejection_at_a_stop_is_left_to_the_next_job(fleet_o
     fleet = fleet_of(method, [Scripted(0, range(29, 32), height=math.inf)], 48)
     (site,) = fleet.sites
     fleet.run(lambda: site.run_job(30.9))
-    assert site.method.rewarm.state() == {"rewarm": [0, 20]}
+    assert site.method.loop.rewarm.state() == {"rewarm": [0, 20]}
     before = site.trained
     fleet.run(lambda: site.run_job(3.5))
-    assert site.method.rewarm.state() == {"rewarm": [(site.trained - before) // TOKENS, 20]}
+    assert site.method.loop.rewarm.state() == {"rewarm": [(site.trained - before) // TOKENS, 20]}
 
 
 def lost_ranges(folder):
@@ -230,11 +231,11 @@ def test_twenty_fragments_wait_out_a_spike_and_keep_out_lasting_damage(fleet_of,
 def test_a_slot_that_is_sent_again_after_a_heal_is_judged_again(fleet_of, monkeypatch, high, is_withheld):
     """The slot of step 16 finds the island behind three steps later, but the heal brings no newer state."""
     fleet = fleet_of("diloco", [Scripted(0, high)], 32, sync_every=16, overlap=3)
-    sends, send, await_result = [], DiLoCo.send, DiLoCo.await_result
+    sends, send, await_result = [], DiLoCo.send, StreamingLoop.await_result
 
     def recording(self, slot):
         send(self, slot)
-        sends.append((slot, self.flights[0].withheld))
+        sends.append((slot, self.loop.flights[0].withheld))
         if len(sends) == 3:
             raise Resumable("the test has seen the slot again")
 
@@ -242,7 +243,7 @@ def test_a_slot_that_is_sent_again_after_a_heal_is_judged_again(fleet_of, monkey
         return Outcome(1, "behind") if len(sends) == 2 else await_result(self, flight, at_once)
 
     monkeypatch.setattr(DiLoCo, "send", recording)
-    monkeypatch.setattr(DiLoCo, "await_result", behind_once)
+    monkeypatch.setattr(StreamingLoop, "await_result", behind_once)
     monkeypatch.setattr(Entry, "load", unless_healing(Entry.load))
     monkeypatch.setattr(DiLoCo, "pause", lambda self: None)
     fleet.run()
@@ -261,7 +262,7 @@ def test_a_comparison_can_tell_the_hub_that_the_island_is_not_stuck(fleet_of, mo
     def slow_compare(self, steps):
         fleet.clock.sleep(3.0)
         site.method.keep_alive()
-        idle.append(fleet.clock.now - site.method.session.transport._connection.last_alive)
+        idle.append(fleet.clock.now - site.method.loop.session.transport._connection.last_alive)
         return [self.loss] * steps, [3.0] * steps
 
     monkeypatch.setattr(Scripted, "compare", slow_compare)
@@ -290,7 +291,7 @@ def test_a_probation_piles_up_no_progress_and_allows_a_usual_gap(
     def trailing(self, steps):
         if not events(tmp_path / "island-1", "outlier"):
             return [math.inf if fleet.sites[1].step >= 16 and self.high else 3.0] * steps, [3.0] * steps
-        unsent.append(max(fleet.sites[1].method.counters.steps))
+        unsent.append(max(fleet.sites[1].method.loop.counters.steps))
         return [3.15] * steps, [3.0] * steps
 
     monkeypatch.setattr(Scripted, "compare", trailing)

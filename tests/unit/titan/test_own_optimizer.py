@@ -19,7 +19,6 @@ from torchtitan_diloco.island.master_copies import MasterCopies, find_masters
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.island.optimizer_trial import try_write
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
-from torchtitan_diloco.semi_sync.resets import Resets
 
 sys.path.append(str(PROJECT))
 
@@ -92,7 +91,7 @@ def test_master_copies_follow_a_reset_that_drops_the_optimizers_state(train, mon
 
     def with_reset(method, step, tokens):
         if step == 5:
-            Resets(method).after_damage("rejected")
+            method.loop.reset_damaged("rejected")
         return after_inner_step(method, step, tokens)
 
     undisturbed = train(keeping.InState)

@@ -134,7 +134,7 @@ def test_work_saved_during_an_outage_is_merged_with_its_discount_even_alone(max_
         before, saved = network.hub.run.state.states[0].anchor[1].item(), len(network.store.journal)
         fleet.run(lambda: second.run_job(20))
         record = next(r for r in network.store.journal[saved:] if r.participants and not r.slot % 2)
-    lost = second.method.token_account.counts().lost
+    lost = second.method.loop.token_account.counts().lost
     if max_staleness == 8:
         assert sum(lost.values()) > 30 * 64 and not record.discounts
         return

@@ -169,7 +169,7 @@ def test_a_dropped_delta_is_lost_and_its_samples_are_read_again(tmp_path: Path) 
     run, toys = simulate(config, 130, [1, 1, 1], tmp_path, upload_s=stuck_once)
     report = audit_run([tmp_path])
     (epoch,) = report.epochs
-    lost_steps = run.islands[2].token_account.counts().lost["stale"] // 30
+    lost_steps = run.islands[2].loop.token_account.counts().lost["stale"] // 30
     assert report.ok and lost_steps >= 8 and epoch.lost == 0
     assert epoch.consumed == sum(toy.trained for toy in toys) - lost_steps
 

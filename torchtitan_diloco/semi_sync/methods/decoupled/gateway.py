@@ -28,12 +28,11 @@ from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.budget import MergedTokens
-from torchtitan_diloco.semi_sync.corrections import lower_scale
 from torchtitan_diloco.semi_sync.guard import round_fields
+from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.decoupled.moment_forecast import MomentForecast
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedDelta
 from torchtitan_diloco.semi_sync.methods.decoupled.uplink import Uplink
-from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pending import trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S
 from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
@@ -129,7 +128,7 @@ class Gateway:
     gated = False
     """Whether results are held back until a replay allows them."""
 
-    def __init__(self, loop: OuterLoop, transport: DecoupledTransport, step: int) -> None:
+    def __init__(self, loop: LoopState, transport: DecoupledTransport, step: int) -> None:
         assert loop.session is not None
         self.loop = loop
         self.session = loop.session
@@ -338,14 +337,11 @@ class Gateway:
     def amendments_for(self, slot: int) -> dict[str, Changes]:
         return self.loop.live_config.wanted(slot, self.loop.clock, self.loop.data.sources())
 
-    def find_correction(self, than: float) -> float:
-        """Return the result of ``lower_scale``, and record it on the tape."""
-        if scale := self.lower_scale(than):
+    def choose_correction(self, scale: float) -> float:
+        """Return the lower ``lr_scale`` that the island takes, or 0, and record it on the tape."""
+        if scale:
             self.tape.write("correct", self._step, lr_scale=scale)
         return scale
-
-    def lower_scale(self, than: float) -> float:
-        return lower_scale(self.loop, than)
 
     def _staleness(self, index: int) -> int:
         return self.outer.states[index].version - self._bases[index]

@@ -9,8 +9,8 @@ from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
 from torchtitan_diloco.observe.tape import read_tape
 from torchtitan_diloco.outer.amendments import Changes
+from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
-from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.session import POLL_S
 
 
@@ -34,7 +34,7 @@ class ReplayGateway(Gateway):
 
     gated = True
 
-    def __init__(self, loop: OuterLoop, transport: DecoupledTransport, step: int) -> None:
+    def __init__(self, loop: LoopState, transport: DecoupledTransport, step: int) -> None:
         lines = read_tape(loop.setup.config.decoupled.replay, loop.setup.island)
         _require_same_start(loop.setup.island, lines[0]["step"], step)
         self._lines: dict[tuple[int, str], list[dict[str, Any]]] = defaultdict(list)
@@ -78,8 +78,9 @@ class ReplayGateway(Gateway):
         )
         return dict(sent["asked"]) | dict(next(consumers, {}).get("asked", {}))
 
-    def lower_scale(self, than: float) -> float:
-        return next((line["lr_scale"] for line in self._recorded("correct")), 0.0)
+    def choose_correction(self, scale: float) -> float:
+        recorded = next((line["lr_scale"] for line in self._recorded("correct")), 0.0)
+        return super().choose_correction(recorded)
 
     def record(self, replayed: Replayed, step: int) -> None:
         slot = replayed.outcome.slot

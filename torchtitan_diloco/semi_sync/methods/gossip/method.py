@@ -60,6 +60,7 @@ class Gossip(SemiSync):
         outer = setup.config.outer
         self.setup = setup
         self.group = setup.group
+        self.taken = 0  # times that the island has loaded another island's state
         self.clock = SlotClock(config.sync_every, setup.steps, 1, setup.sync_every)
         schedule = Schedule(outer.schedule, outer.min_lr_factor, self.clock)
         self.optimizer = OuterSGD(outer.lr, outer.momentum, outer.nesterov, schedule)
@@ -382,6 +383,7 @@ class Gossip(SemiSync):
         self.guard.replace_anchor()
         self.data.enter(self.outer.round, self._restored, healed=True)
         self.taken += 1
+        self.mark_checkpoint_outdated()
         target = self.clock.due(self.outer.round - 1)
         self.setup.trace.step = target
         self.setup.trace.event("heal", **asdict(heal))
