@@ -54,7 +54,7 @@ class FragmentAccount(Struct):
     history: list[MergeTotal] = []
     discount: float = 1.0  # the mean over the merged tokens; a rollback keeps it
     undone: list[MergeTotal] | UnsetType = (
-        UNSET  # by the latest rewind; another site's history may still have them
+        UNSET  # by the latest rewind or rollback; another site's history may still have them
     )
 
 
@@ -204,7 +204,7 @@ class TokenAccount:
             self._changed = True
 
     def _redo(self, index: int, undone: Sequence[MergeTotal], entry: Mapping[str, Any]) -> None:
-        """Count again the merges that the island gave up after a crash, if it now follows a history that has them."""
+        """Count again the merges that the island gave up, if it now follows a history that has them."""
         fragment = self.fragments[index]
         for total in undone:
             is_later = not fragment.history or total.version > fragment.history[-1].version
@@ -248,6 +248,7 @@ class TokenAccount:
                 )
                 kept.append(before)
             fragment.history = kept
+            fragment.undone = later
             fragment.merged = before.merged
 
     def reconcile(self, outer: OuterState, receipts: Receipts | None, before: float) -> list[int]:
