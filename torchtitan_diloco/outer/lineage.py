@@ -4,7 +4,7 @@ A fragment's ``trail`` field holds a prefix of each recent lineage hash. This di
 from one that continued alone, without storing the full history.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torchtitan_diloco.errors import UserError
@@ -66,9 +66,13 @@ def have_diverged(mine: State, theirs: State) -> bool:
         return True
     pairs = list(zip(mine["fragments"], theirs["fragments"], strict=True))
     leads = [a["version"] - b["version"] for a, b in pairs]
-    # Leases follow from the slots of all fragments, so two tables conflict if each lacks a slot of the other.
-    is_crossed = ("leases" in mine or "leases" in theirs) and min(leads) < 0 < max(leads)
+    is_crossed = ("leases" in mine or "leases" in theirs) and _are_crossed(leads)
     return is_crossed or any(_has_parted(a, b) for a, b in pairs)
+
+
+def _are_crossed(leads: Sequence[int]) -> bool:
+    """Leases follow from the slots of all fragments, so two tables conflict if each lacks a slot of the other."""
+    return min(leads, default=0) < 0 < max(leads, default=0)
 
 
 def is_too_old(mine: State, theirs: State) -> bool:
@@ -86,6 +90,36 @@ def _differ_at(mine: Mapping[str, Any], theirs: Mapping[str, Any], version: int)
     """Return whether both fragments still keep the lineage of a version, and it differs."""
     marks = {_mark(mine, version), _mark(theirs, version)}
     return len(marks) == 2 and None not in marks
+
+
+class Head(NamedTuple):
+    """The end of one fragment's history, short enough for a slot header.
+
+    Attributes:
+        trail: The last two lineage prefixes, because a peer may have yet to commit the last slot.
+    """
+
+    tokens: int
+    version: int
+    trail: str
+
+    @classmethod
+    def of(cls, entry: Mapping[str, Any]) -> "Head":
+        trail = entry.get("trail") or entry["lineage"][:MARK]
+        return cls(entry["tokens"], entry["version"], trail[-2 * MARK :])
+
+    def has_parted_from(self, other: "Head") -> bool:
+        version = min(self.version, other.version)
+        if not (version and self.trail and other.trail):
+            return False
+        return _differ_at(self._asdict(), other._asdict(), version)
+
+
+def heads_conflict(mine: Sequence[Head], theirs: Sequence[Head], *, has_leases: bool) -> bool:
+    """Like ``have_diverged``, for two histories of one generation. No heads conflict with nothing."""
+    pairs = list(zip(mine, theirs, strict=False))
+    is_crossed = has_leases and _are_crossed([a.version - b.version for a, b in pairs])
+    return is_crossed or any(a.has_parted_from(b) for a, b in pairs)
 
 
 class Fork(NamedTuple):

@@ -1,12 +1,13 @@
 """Select a slot's participants as a pure function of the headers, so that all members agree."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from torchtitan_diloco.outer.amendments import Changes, check
 from torchtitan_diloco.outer.data_assignment import expand, split
 from torchtitan_diloco.outer.leases import Leases, Request, check_request
+from torchtitan_diloco.outer.lineage import Head, heads_conflict
 from torchtitan_diloco.outer.outliers import DeltaReport, describe_outliers, find_outliers
 from torchtitan_diloco.outer.schema import Natural, convert
 
@@ -37,6 +38,7 @@ class Header:
         guard: The delta's norm. Without one, the delta is never an outlier.
         generation: That of the anchor's history (see ``rollback``).
         lease: With elastic data, the island's request. Its positions are then those of leases (see ``leases``).
+        heads: Those of all fragments, if there are several and the slot waits for all members.
     """
 
     island: Natural
@@ -58,12 +60,17 @@ class Header:
     guard: DeltaReport | None = None
     generation: Natural = 0
     lease: Request | None = None
+    heads: tuple[Head, ...] = ()
+
+    def conflicts_with(self, heads: Sequence[Head]) -> bool:
+        """Whether the sender's history has left that of ``heads``, so that both may have merged the same samples."""
+        return heads_conflict(self.heads, heads, has_leases=self.lease is not None)
 
     def to_json(self) -> dict[str, Any]:
         return {
             name: value
             for name, value in asdict(self).items()
-            if value or name not in ("moments", "generation", "lease")
+            if value or name not in ("moments", "generation", "lease", "heads")
         }
 
     @classmethod
@@ -113,19 +120,29 @@ class ParticipantSet:
         return tuple(sorted(self.contributors + self.non_contributors))
 
 
+def _base(header: Header) -> tuple[int, int, str, str]:
+    return header.generation, header.version, header.lineage, header.digest
+
+
+def _rank(header: Header) -> tuple[object, ...]:
+    in_all_fragments = sum(head.tokens for head in header.heads)
+    return header.generation, header.tokens_total, _base(header), in_all_fragments, header.heads
+
+
 def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
     """Select the participants from the headers of all members of the membership epoch.
 
     The latest generation wins, then the most committed tokens, the higher version and the larger lineage. Islands on
-    another base are behind. An island applies the result without contributing if its delta is non-finite, it ran no step, or
-    it read the same stream as another island (members win over guests, then lower ids). No sample therefore enters the anchor
-    twice.
+    another base are behind, and so are those whose history has forked in another fragment. An island applies the result
+    without contributing if its delta is non-finite, it ran no step, or it read the same stream as another island (members
+    win over guests, then lower ids). No sample therefore enters the anchor twice.
 
     An outlier is rejected if its island's guard says so.
     """
-    best = max(headers.values(), key=lambda h: (h.generation, h.tokens_total, h.version, h.lineage, h.digest))
-    base = (best.generation, best.version, best.digest, best.lineage)
-    current = {i: h for i, h in headers.items() if (h.generation, h.version, h.digest, h.lineage) == base}
+    best = max(headers.values(), key=_rank)
+    current = {
+        i: h for i, h in headers.items() if _base(h) == _base(best) and not h.conflicts_with(best.heads)
+    }
     contributors: list[int] = []
     skipped: list[int] = []
     contested: list[int] = []

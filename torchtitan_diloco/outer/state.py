@@ -31,6 +31,7 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.threads import Turns, spread
 from torchtitan_diloco.outer.leases import Leases, Request
 from torchtitan_diloco.outer.lineage import (
+    Head,
     extend,
     has_more,
     have_diverged,
@@ -392,6 +393,11 @@ class OuterState:
     def lineage(self) -> str:
         """The combined lineage of all fragments; empty before the first committed slot."""
         return combined_lineage(state.lineage for state in self.states)
+
+    @property
+    def heads(self) -> tuple[Head, ...]:
+        """The end of each fragment's history. Empty for a single fragment, whose lineage says it all."""
+        return tuple(Head.of(state.describe()) for state in self.states) if len(self.states) > 1 else ()
 
     def fail(self, slot: int) -> None:
         """Consume a failed slot without changing anything else."""

@@ -141,8 +141,9 @@ class StreamingGateway:
         slot = flight.slot
         index = flight.fragment
         outer = self._session.state
+        data = self._data.header(outer, interval=interval)
         header = self._session.header(
-            index, slot, counters, finite=True, asked=asked, **self._data.header(outer, interval=interval)
+            index, slot, counters, finite=True, asked=asked, heads=outer.heads, **data
         )
         if flight.withheld:
             # A slot that reassigns the shards skips the samples of an unusable delta. Otherwise a later header does.

@@ -36,6 +36,9 @@ REGRESSIONS = (
     1032,  # a new site overtakes from the state that its interrupted join has downloaded
     1130,  # a finished site serves its model to one whose history has a higher budget than its file
     2015,  # an island finishes a rolled-back run while it is cut off, and only its next job can mark that end
+    2151,  # two histories that have forked in some fragments meet in a slot of another
+    2186,  # the run begins again after purges, and finishes without a site that had its first model
+    2193,  # a second rollback, at a site that has missed the first, brings merges back
     3105,  # an island has sent later slots ahead when its history loses
     133036,  # every site of a rolled-back run is purged
     133050,  # a mark from before the first slot of a run without an identity outlasts the repetition

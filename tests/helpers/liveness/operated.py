@@ -158,6 +158,8 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
                 self._require_no_other_model(state)
                 if not state.generation:  # every site has lost its model, and the run begins again
                     self.undos = []
+                    for site in self.sites:
+                        site.took_part &= site.has_model and site not in self.outdated
             return commit(state, *arguments)
 
         stack.enter_context(mock.patch.object(OuterState, "commit", observe))
@@ -538,8 +540,6 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             self.ask_to_start_again(self.sites[min(self.sites[0].weights_at, default=0)])
         began = self.clock.now
         self.run(LIMIT_S, lambda: any(at > began for at in self.merged_at.values()))
-        for site in self.sites:
-            site.took_part = False
         self.submit(*self.sites)
 
     def ask_to_start_again(self, site):

@@ -14,7 +14,7 @@ from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.bootstrap import absent_leader
 from torchtitan_diloco.outer.description import FORMAT, parse_description
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.lineage import have_diverged, is_superseded, is_too_old, takes_precedence
+from torchtitan_diloco.outer.lineage import Head, have_diverged, is_superseded, is_too_old, takes_precedence
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header, select_participants
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, rolled_back, standing
@@ -58,6 +58,24 @@ def test_a_delta_of_an_earlier_generation_is_behind(tokens):
     chosen = select_participants({0: old, 1: replace(old, island=1, tokens_total=200, generation=1)})
     assert (chosen.contributors, chosen.behind) == ((1,), (0,))
     assert "generation" not in old.to_json()
+
+
+@pytest.mark.parametrize(
+    "other, behind",
+    [
+        ((Head(9, 2, "aaaaaaaabbbbbbbb"), Head(5, 1, "dddddddd")), ()),
+        ((Head(5, 1, "aaaaaaaa"), Head(5, 1, "dddddddd")), ()),
+        ((Head(8, 2, "aaaaaaaacccccccc"), Head(5, 1, "dddddddd")), (1,)),
+        ((Head(5, 1, "cccccccc"), Head(5, 1, "dddddddd")), (1,)),
+        ((Head(12, 2, "aaaaaaaacccccccc"), Head(5, 1, "dddddddd")), (0,)),
+    ],
+    ids=["the same", "sent ahead", "forked", "forked and sent ahead", "forked with more tokens"],
+)
+def test_a_delta_is_behind_if_its_history_has_lost_in_another_fragment(other, behind):
+    heads = Head(9, 2, "aaaaaaaabbbbbbbb"), Head(5, 1, "dddddddd")
+    first = Header(0, 3, 1, 1, "d", "dddddddd", 5, 4, 100, True, {}, {}, {}, False, heads=heads)
+    second = Header.from_json(json.loads(json.dumps(replace(first, island=1, heads=other).to_json())))
+    assert select_participants({0: first, 1: second}).behind == behind
 
 
 def test_only_a_rolled_back_state_has_the_new_format_and_it_survives_json():

@@ -98,7 +98,7 @@ class BarrierRounds(RoundPolicy):
             # The others pay this timeout once, not at every slot.
             membership.skip_stragglers(missing)
         assert run.spec is not None
-        current, cause = slot.select(self._state.states[slot.fragment], run.spec.weight)
+        current, cause = slot.select(self._state, run.spec.weight)
         return SlotFailure(slot, current, cause) if cause else None
 
     def finalized(self, record: SlotRecord) -> None:

@@ -14,7 +14,7 @@ from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA, Cause
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, select_participants, settled
 from torchtitan_diloco.outer.shares import Weight, weights
-from torchtitan_diloco.outer.state import FragmentState, OuterStepResult
+from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 
 
 @dataclass(slots=True)
@@ -77,15 +77,21 @@ class OpenSlot:
         self.uploads.pop(member, None)
         self.participants = None
 
-    def select(self, held: FragmentState, weight: Weight) -> tuple[tuple[int, ...], Cause | None]:
-        """Select participants among the islands whose delta is based on ``held``.
+    def select(self, state: OuterState, weight: Weight) -> tuple[tuple[int, ...], Cause | None]:
+        """Select participants among the islands whose delta is based on ``state``.
 
         Returns those islands and the cause of the failure, if the slot cannot proceed.
         """
         headers = self.by_island()
         self.moved = (0.0, None)  # the wait for payloads begins
+        held = state.states[self.fragment]
         base = (held.version, held.digest, held.lineage)
-        current = {i: h for i, h in headers.items() if (h.version, h.digest, h.lineage) == base}
+        heads = state.heads
+        current = {
+            i: h
+            for i, h in headers.items()
+            if (h.version, h.digest, h.lineage) == base and not h.conflicts_with(heads)
+        }
         self.behind = tuple(sorted(headers.keys() - current.keys()))
         self.participants = select_participants(current) if current else None
         contributors = self.participants.contributors if self.participants else ()
