@@ -13,12 +13,11 @@ from functools import partial
 from unittest import mock
 
 import numpy as np
-import torch
 
 from harness.sites import OUT_OF_DATA, Site
 from tests.helpers.leasing_sites import ELASTIC
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS, STEP_S, TRANSPORT, GlooNetwork
-from tests.helpers.liveness.search import Marking
+from tests.helpers.liveness.search import Marking, samples_in
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.config.schema.outer import OuterConfig
 from torchtitan_diloco.errors import Unanswered
@@ -27,6 +26,7 @@ from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
 
 JOB_S, QUEUE_S, FAULTS_S, LIMIT_S = 240.0, 160.0, 500.0, 30_000.0
+INT4_STEPS = 7
 HANDOVER_S = 60.0
 """A fault that ends this long before a site without data leaves cannot have disturbed its handover."""
 IDLE_S = 2 * SETTINGS.patience_s + 4 * TRANSPORT.exchange_timeout_s
@@ -80,7 +80,17 @@ class Campaign:
         self.calm_since = 0.0  # the start of the latest fault, or its end if it cuts off the Lighthouse
         for _ in range(islands):
             self.add_site()
-        commit = OuterState.commit
+        self.rounded_away = {}  # by fragment and lineage: the samples that the merged delta's codec may have dropped
+        self._observe_commits(stack)
+
+    def _observe_commits(self, stack):
+        offer, commit = GlooTransport.offer, OuterState.commit
+        offered = {}
+
+        def observe_offer(transport, header, payload, *arguments):
+            samples = samples_in(transport._slots._merge, header.fragment, payload)
+            offered[header.island, header.slot, header.lineage] = samples, header.tokens
+            offer(transport, header, payload, *arguments)
 
         def observe(state, slot, index, advance, participants, *arguments):
             before = state.states[index]
@@ -90,10 +100,19 @@ class Campaign:
             if (index, after.lineage) not in self.commits:
                 self.contributors.update(participants)
                 self.merged_at |= dict.fromkeys(participants, self.clock.now)
-            self.commits[index, after.lineage] = before.lineage, (after.anchor - before.anchor).numpy() > 1e-3
+                deltas = [offered[island, slot, before.lineage] for island in participants]
+                self.commits[index, after.lineage] = before.lineage, sum(samples for samples, _ in deltas)
+                self.rounded_away[index, after.lineage] = self._too_light(deltas)
             return after
 
+        stack.enter_context(mock.patch.object(GlooTransport, "offer", observe_offer))
         stack.enter_context(mock.patch.object(OuterState, "commit", observe))
+
+    def _too_light(self, deltas):
+        """Return the samples of the deltas that weigh at most half an int4 step of the heaviest."""
+        half_step = max(tokens for _, tokens in deltas) / INT4_STEPS / 2 * 1.01  # the scale is rounded up
+        is_int4 = self.config.codec.result_wire == "int4"
+        return sum(samples for samples, tokens in deltas if is_int4 and tokens <= half_step)
 
     def note(self, text):
         self.log.append(f"{self.clock.now:7.1f} s: {text}")
@@ -289,16 +308,17 @@ class Campaign:
         finished = self.finished_sites()
         assert finished, "the run has not finished"
         for index, held in enumerate(finished[0].saved_state["fragments"]):
-            lineage, counts = held["lineage"], 0
+            lineage, counts, rounded_away = held["lineage"], 0, 0
             for _ in range(held["version"]):
+                rounded_away = rounded_away + self.rounded_away[index, lineage]
                 lineage, samples = self.commits[index, lineage]
                 counts = counts + samples.astype(int)
             assert np.max(counts) == 1, "a sample was merged twice"
             # The first commit's parent has the tokens of any pretrained weights.
             tokens = np.sum(counts) + self.initial_tokens[index, lineage]
             assert tokens == held["tokens"] > 0.8 * self.budget_of(finished[0].saved_state), (tokens, held)
-            weights = finished[0].learner.model[index]
-            assert torch.equal(weights > 1e-3, torch.tensor(counts) == 1), "the final weights differ"
+            has_moved = finished[0].learner.model[index].detach().numpy() > 1e-3
+            assert np.all((has_moved == (counts == 1)) | (rounded_away > 0)), "the final weights differ"
 
 
 @contextmanager

@@ -5,6 +5,7 @@ Every site has its own folder and chain, and the Lighthouse keeps its marks as t
 
 import math
 import time
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import partial
 from unittest import mock
@@ -12,9 +13,9 @@ from unittest import mock
 from harness.sites import HANDS_OVER, OUT_OF_DATA
 from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.campaign import JOB_S, LIMIT_S, QUEUE_S, GlooSite
-from tests.helpers.liveness.lighthouse import LIGHTHOUSE
+from tests.helpers.liveness.lighthouse import LIGHTHOUSE, TRANSPORT
 from tests.helpers.liveness.paced import PacedCampaign
-from tests.helpers.liveness.search import Marking
+from tests.helpers.liveness.search import Marking, with_defaults
 from tests.helpers.liveness.stored import MILESTONES, StoredSite
 from tests.helpers.liveness.undoing import Undoing
 from torchtitan_diloco.checkpoint.milestone_command import following
@@ -41,6 +42,7 @@ from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
+from torchtitan_diloco.semi_sync.token_account import HISTORY, TokenAccount
 
 REQUEUES = 50
 """The jobs without progress after which a Slurm chain gives up."""
@@ -56,6 +58,8 @@ DURING = (
     "restart_lighthouse",
 )
 """What the operator does while the run trains."""
+UNMERGED_S = 6 * TRANSPORT.exchange_timeout_s
+"""``island.unmerged_timeout_s``, in the ratio of the defaults."""
 MARK_S = 10.0
 """An amendment outlasts its site's history once the site has had this long to tell the Lighthouse."""
 
@@ -68,6 +72,11 @@ class OperatedSite(StoredSite, GlooSite):
     queued_until: No job of its chain starts earlier.
     had_slot_for: The requests that were in its folder when it sent a slot.
     took_part: Whether it has had the model of the latest run that has trained.
+    has_marked_end: Whether its latest mark at the Lighthouse says that it holds a final model.
+    stale_end_until: Until when the Lighthouse has shown a final model of this site that a purge has deleted.
+    is_stranded: Whether its chain has stopped for an end of the run that a purge or a rollback has undone.
+    unsettled: By fragment, the tokens of the deltas whose outcome it did not know when it overtook.
+    thinned, estimated: The fragments whose account has forgotten some totals, and those that have gone back since.
     """
 
     submitted: float | None = None
@@ -78,6 +87,12 @@ class OperatedSite(StoredSite, GlooSite):
     best: tuple = (0, 0)
     took_part: bool = False
     queued_until: float = 0.0
+    has_marked_end: bool = False
+    stale_end_until: float = -math.inf
+    is_stranded: bool = False
+    unsettled: Counter = field(default_factory=Counter)
+    thinned: set = field(default_factory=set)
+    estimated: set = field(default_factory=set)
 
     def run_job(self, seconds):
         self.job_end = self.network.clock.now + seconds
@@ -128,13 +143,10 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
     finishers: The sites that have trained to the end since the run last began or was reopened.
     outdated: The sites whose folders the operator has forgotten to delete before a repetition.
     acknowledged: By id, the requests of which `amend` has reported that the islands have agreed.
-    needs_person: Whether a purge may have ended a chain that the run needs.
-    overtakers: The islands that have gone on without the run's last member.
     is_legacy: Whether the first run has no identity, as if a release before 0.8.0 had begun it.
     """
 
     site_class = OperatedSite
-    apply = "rebase"
 
     def __init__(self, stack, folder, rng, islands, tokens, overtake=None, actions=None, **lighthouse):
         overtake = rng.random() < 0.5 if overtake is None else overtake
@@ -147,7 +159,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         self._observe_marks(stack)
         self.log.append(f"overtake = {overtake}, tokens = {tokens}, is_legacy = {self.is_legacy}")
         self.network.keeper = MarkKeeper(folder / "lighthouse")
-        self.acknowledged, self.needs_person = {}, False
+        self.acknowledged = {}
         self.finishers, self.outdated, self.purged = [], [], []
         self.reopened_at, self.earlier_ends, self.earlier_rank = None, [], (0, 0)
         self.has_unmarked_end = False
@@ -176,14 +188,35 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
                 state.origin = None
 
         stack.enter_context(mock.patch.object(Starter, "name_run", name_unless_legacy))
-        self.overtakers, start = set(), Starter.start
+        self._observe_accounts(stack)
+
+    def configure(self, config):
+        return with_defaults(config, "gloo", self.tokens)
+
+    def _observe_accounts(self, stack):
+        """Note the two situations in which an account cannot be exact. See ``account_error``."""
+        start = Starter.start
 
         def observe_start(starter, decision, state):
             if decision.action is Action.OVERTAKE:
-                self.overtakers.add(starter._hello.island)
+                site = self.sites[starter._hello.island]
+                for index in range(self.config.fragments):
+                    site.unsettled[index] += site.method.token_account.in_flight(index)
             start(starter, decision, state)
 
+        def observing(go_back):
+            def observe(account, *arguments):
+                site = self.sites[account._trace.island]
+                before = [fragment.history[:] for fragment in account.fragments]
+                go_back(account, *arguments)
+                site.thinned |= {index for index, history in enumerate(before) if len(history) >= HISTORY}
+                site.estimated |= {i for i in site.thinned if account.fragments[i].history != before[i]}
+
+            return observe
+
         stack.enter_context(mock.patch.object(Starter, "start", observe_start))
+        ways_back = {name: observing(getattr(TokenAccount, name)) for name in ("follow", "abandon")}
+        stack.enter_context(mock.patch.multiple(TokenAccount, **ways_back))
 
     def _observe_marks(self, stack):
         send = Marker._send
@@ -192,6 +225,9 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             has_arrived = send(marker, mark)
             if has_arrived:
                 self.note_told(mark.generation)
+                site = self.sites[mark.island]
+                site.has_marked_end = bool(mark.ended)
+                site.stale_end_until = min(site.stale_end_until, self.clock.now)
             return has_arrived
 
         stack.enter_context(mock.patch.object(Marker, "_send", observe))
@@ -255,6 +291,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         site = super().add_site()
         site.weights_at = self.sites[0].weights_at
         site.tokens = self.sites[0].tokens
+        site.island.unmerged_timeout_s = UNMERGED_S
         site.steps = site.steps if self.tokens else STEPS
         return site
 
@@ -264,6 +301,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         for site in sites:
             if site.submitted is None:
                 site.submitted = self.clock.now
+                site.is_stranded = False
                 self.out_of_data.pop(site.island.id, None)
                 self.clock.spawn(partial(self._chain, site, site.submitted))
 
@@ -297,7 +335,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
     def _follow_remedy(self, site, message):
         """Submit the finished sites again, in the cases in which only a person can end a site's wait.
 
-        Its file alone asks for more than the final model has, the Lighthouse was down at the end, or see ``needs_person``.
+        Its file alone asks for more than the final model has, the Lighthouse was down at the end, or a site is stranded.
         """
         if "oldest checkpoint anyway" in message and self.undos:
             self._continue_discarded(site)
@@ -306,8 +344,8 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             site.submitted = None
         elif self.finishers and self.has_unmarked_end:
             self.submit(*self.finishers)
-        elif self.needs_person and not self.finishers:
-            self.submit(*(other for other in self.sites if other not in self.outdated))
+        elif not self.finishers:
+            self.submit(*(other for other in self.sites if other.is_stranded and other not in self.outdated))
         # A site that has lost its saved membership must hear from all others, also from one that was refused.
         named = [other for other in self.outdated if f"for island {other.island.id}," in message]
         self._submit_empty([other for other in named if not other.submitted])
@@ -353,8 +391,10 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             # A site that the finished run never knew cannot tell a repetition from being late. The run starts without it.
             is_late = not site.took_part and not self._is_needed_to_begin(site)
             is_only_requested = any(undo.told_at is None for undo in self.undos[-1:])
+            # The Lighthouse learns that a final model is purged only from the next job of its site.
+            site.is_stranded = any(other.stale_end_until > site.process.started for other in self.sites)
             is_excused = (
-                is_unknown or is_only_requested or is_late or self.needs_person or site in self.outdated
+                is_unknown or is_only_requested or is_late or site.is_stranded or site in self.outdated
             )
             assert has_ended or is_excused, f"an old end stops island {number}"
         elif reason == OUT_OF_DATA:
@@ -368,7 +408,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
                 self.calm_since > site.process.started
             )  # a fault may have hidden the marks from its job
             assert has_started_earlier or is_cut_off, f"island {number} finishes with a discarded sync"
-            self.needs_person = True
+            site.is_stranded = True
             return site is not self.undos[-1].site
         elif self._asks_for_more(site):  # the job has missed the edit
             self.finishers.append(site)
@@ -412,7 +452,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             if site not in self.outdated:
                 self.empty(site)
         self.finishers, self.reopened_at, self.earlier_ends, self.purged = [], None, [], []
-        self.acknowledged, self.needs_person, self.earlier_rank = {}, False, (0, 0)
+        self.acknowledged, self.earlier_rank = {}, (0, 0)
         self.commits.clear()
         self.forget_undos()
         self.submit(*(site for site in self.sites if site not in self.outdated))
@@ -429,7 +469,8 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
     def clear(self, site):
         self.delete_folder(site)
         site.saves, site.best, site.had_slot_for = [], (0, 0), set()
-        self.counted[site.island.id] = 0
+        site.unsettled, site.thinned, site.estimated = Counter(), set(), set()
+        self.forget_account(site.island.id)
 
     def purge(self):
         self._purge(self.rng.choice([self.sites[0], self.rng.choice(self.sites)]))
@@ -447,7 +488,10 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         if all(_rank_of(other) <= self.earlier_rank for other in holders):
             # No history is left that has a slot in which to adopt an amendment.
             self.earlier_ends, self.earlier_rank, self.acknowledged = [], (0, 0), {}
-        self.needs_person = True
+        if site.has_marked_end:
+            site.stale_end_until = math.inf
+        for other in self.sites:  # the run may have no other final model, or none of its present length
+            other.is_stranded |= other.submitted is None
         self.faults_until = max(self.faults_until, self.clock.now)
         self.submit(site)
 
@@ -713,15 +757,11 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
     def finished_sites(self):
         return [site for site in self.finishers if site.done and not site.is_running]
 
-    def account_error(self, site):
-        """An account remembers only some of its merges, and interpolates the point of a rollback or a fork."""
-        # A site that has lost at the end continues its own history if the winner is purged.
-        if site in self.purged or (self.purged and list(site.folder.glob("*/lost.json"))):
-            return math.inf
-        has_gone_back = site.method.rollbacks or "fork" in site.method.token_account.counts().lost
+    def account_error(self, site, index):
+        # An account that goes back to a merge whose total it no longer remembers can only estimate that.
+        estimate = 2 * self.config.sync_every * site.learner.batch_size if index in site.estimated else 0
         # A site that overtakes after a crash cannot learn whether the winner has the deltas that it had last sent.
-        has_gone_back = has_gone_back or site.island.id in self.overtakers
-        return 2 * self.config.sync_every * site.learner.batch_size if has_gone_back else 0
+        return estimate + site.unsettled[index]
 
     def budget_of(self, state):
         return AgreedBudget.of(agreed_in(state)).tokens

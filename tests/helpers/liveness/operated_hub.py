@@ -10,12 +10,12 @@ from unittest import mock
 
 import torch
 
-from harness.deployment import Disk
+from harness.deployment import LEASE_S, Disk
 from harness.sites import OUT_OF_DATA
 from tests.helpers.leasing_sites import ELASTIC, early_repeats
 from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.reporting import ReportingDeployment, ReportingSite
-from tests.helpers.liveness.search import Marking, Search, searching
+from tests.helpers.liveness.search import Marking, Search, searching, with_defaults
 from tests.helpers.liveness.stored import MILESTONES, StoredSite
 from tests.helpers.liveness.undoing import Undoing
 from torchtitan_diloco.checkpoint.command_progress import Progress, progress_in
@@ -36,6 +36,8 @@ SMALL_CORPUS = {"decoupled": 40, "diloco": 14}
 """The corpus of the pinned seeds, in sync intervals of one site. The longest terms are 34 and 4."""
 JOB_S, QUEUE_S, LIMIT_S = 80.0, 40.0, 20_000.0
 LOOK_S = 20.0
+UNMERGED_S = 60 * LEASE_S
+"""``island.unmerged_timeout_s``, in the ratio of the defaults."""
 OVERLAP_INTERVALS, OVERLAP_ROUND_TRIPS = 4, 3
 """Epochs may overlap by the samples that all sites read in these sync intervals plus those round trips."""
 DURING = ("purge", "purge", "raise_budget", "lower_budget", "restart_hub", "add", "disturb", "disturb")
@@ -73,8 +75,6 @@ class OperatedSearch(Operator, Undoing, Search):
         self.cut_off_s = 0.0
         self.is_purged = False
         self.most_early = 0.0
-        if self.config.method == "diloco":
-            self.config.apply = "rebase"
         self.observe_undoing(stack)
         self._observe_hub(stack)
         finalize = HubRun._finalize
@@ -115,6 +115,9 @@ class OperatedSearch(Operator, Undoing, Search):
             hub = self.clock.wait_for(lambda: self.deployment.hub)
             with following(MILESTONES, HubPublisher(root)):
                 self.clock.wait_for(lambda hub=hub: self.deployment.hub is not hub)
+
+    def configure(self, config):
+        return with_defaults(config, "hub", tokens=1)  # the budget is drawn later
 
     def start(self):
         """``begin`` submits the sites."""
@@ -401,6 +404,8 @@ class SmallSearch(OperatedSearch):
 
 @contextmanager
 def operated(folder, seed, actions=None, method=None, kind=OperatedSearch):
-    with searching(ReportingDeployment, folder, seed, method, kind=kind) as search:
+    with searching(
+        ReportingDeployment, folder, seed, method, kind=kind, unmerged_timeout_s=UNMERGED_S
+    ) as search:
         search.actions = actions
         yield search

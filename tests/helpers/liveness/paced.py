@@ -19,21 +19,17 @@ SLOWNESS = (0.4, 0.4, 0.5, 0.7, 1, 1.3, 2, 4)
 class PacedCampaign(Campaign):
     """``shape`` has further [semi_sync] settings."""
 
-    apply = "overwrite"
-
     def __init__(self, stack, folder, rng, islands, tokens, shape=None, **lighthouse):
         super().__init__(stack, folder, rng, 0, tokens, **lighthouse)
         shape = shape or dict(zip(("fragments", "overlap"), rng.choice(SHAPES), strict=True))
-        self.config = replace(
-            self.config, num_islands=islands, apply=self.apply, **{"keep_pace": True} | shape
-        )
+        self.config = self.configure(replace(self.config, num_islands=islands, **{"keep_pace": True} | shape))
         self.log = [f"{islands} islands, {shape}"]
         for _ in range(islands):
             self.add_site()
         self.merged = {}  # by fragment and lineage: the tokens of each participant
         self.counted = Counter()  # by island; a kill can end a step before the method counts it
         count = DiLoCo.count
-        offered = {}
+        self._offered = offered = {}  # by island and slot
         offer, commit = GlooTransport.offer, OuterState.commit
 
         def observe_step(method, step, tokens):
@@ -46,12 +42,25 @@ class PacedCampaign(Campaign):
 
         def observe_commit(state, slot, index, advance, participants, *arguments):
             after = commit(state, slot, index, advance, participants, *arguments)
-            self.merged.setdefault((index, after.lineage), {i: offered[i, slot] for i in participants})
+            tokens = {i: offered[i, slot] for i in participants if (i, slot) in offered}
+            self.merged[index, after.lineage] = tokens | self.merged.get((index, after.lineage), {})
             return after
 
         stack.enter_context(mock.patch.object(DiLoCo, "count", observe_step))
         stack.enter_context(mock.patch.object(GlooTransport, "offer", observe_offer))
         stack.enter_context(mock.patch.object(OuterState, "commit", observe_commit))
+
+    def configure(self, config):
+        """Return the [semi_sync] of all sites."""
+        return replace(config, apply="overwrite")
+
+    def forget_account(self, island):
+        """Expect an island's account to begin again, as it does in an empty folder."""
+        self.counted[island] = 0
+        for tokens in self.merged.values():
+            tokens.pop(island, None)
+        for key in [key for key in self._offered if key[0] == island]:
+            del self._offered[key]
 
     def search(self, faults):
         self._change_speeds()
@@ -63,8 +72,8 @@ class PacedCampaign(Campaign):
         self.note(f"steps of {[site.step_s for site in self.sites]} s")
         self.clock.at(self.clock.now + self.rng.uniform(30, 400), self._change_speeds)
 
-    def account_error(self, site):
-        """Return the tokens by which a site's account may differ from its merges."""
+    def account_error(self, site, index):
+        """Return the tokens by which a site's account of a fragment may differ from its merges."""
         return 0
 
     def require_final_model(self):
@@ -85,4 +94,6 @@ class PacedCampaign(Campaign):
                     merged += self.merged[index, lineage].get(site.island.id, 0)
                     lineage, _ = self.commits[index, lineage]
                 error = abs(method.token_account.fragments[index].merged - merged)
-                assert error <= self.account_error(site), f"island {site.island.id} miscounts {error} tokens"
+                assert error <= self.account_error(site, index), (
+                    f"island {site.island.id} miscounts {error} tokens"
+                )

@@ -19,7 +19,10 @@ from harness.sites import OUT_OF_DATA, LinkedSite
 from harness.virtual_feed import LeasedFeed
 from tests.helpers.decoupled import config_of
 from tests.helpers.leasing_sites import ELASTIC, source
+from torchtitan_diloco.config.defaults import fill
+from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.island.replica import Replica
@@ -29,6 +32,28 @@ SAMPLES, EPOCHS = 1024, 4
 STEPS = 100_000  # only a run with a token budget reaches its end
 MERGES = 3
 """Merges per island and fragment that show a recovery. An island may have left two deltas at the hub before."""
+
+
+SHAPE = ("method", "num_islands", "sync_every", "fragments", "overlap")
+"""The keys of [semi_sync] that a search chooses."""
+
+
+def with_defaults(config, transport, tokens):
+    """Return the [semi_sync] of a user's file that sets only the ``SHAPE`` of ``config``, a transport and a budget."""
+    run = RunConfig()
+    given = {f"semi_sync.{key}": getattr(config, key) for key in SHAPE}
+    given |= {"transport.kind": transport, "training.tokens": tokens}
+    for key, value in given.items():
+        put(run, key, value)
+    fill([run], [given], {})
+    return run.semi_sync
+
+
+def samples_in(merger, fragment, payload):
+    """Return how often each sample is in an encoded delta. Every codec's error is far below one step of ``Marking``."""
+    delta = -merger.decode(fragment, payload).whole().numpy()
+    assert np.abs(delta - delta.round()).max() < 1e-2 and delta.min() > -0.5
+    return delta.round().astype(np.int8)
 
 
 class Marking(LeasedFeed):
@@ -59,9 +84,9 @@ class History:
         run_job, commit, samples = MergeJob.run, HubRun.commit, {}
 
         def observe_job(job):
-            deltas = [-each.payload.view(torch.float32).numpy() for each in job.contributions]
-            assert all(np.abs(d - d.round()).max() < 1e-2 and d.min() > -0.5 for d in deltas)
-            samples[id(job)] = [delta.round().astype(np.int8) for delta in deltas]
+            samples[id(job)] = [
+                samples_in(job.merger, job.fragment, each.payload) for each in job.contributions
+            ]
             run_job(job)
 
         def observe_commit(run, job, *arguments):
@@ -115,6 +140,7 @@ class Search:
         }
         self.config = config_of(islands, {"max_staleness": 32}, outer=outer, found="any", **shape)
         self.config.method = method or rng.choice(["decoupled", "decoupled", "diloco"])
+        self.config = self.configure(self.config)
         self.settings = rng.choice(self.assignments)
         self.log = [f"{self.config.method} {shape} {self.settings}"]
         self.sites = []
@@ -124,6 +150,10 @@ class Search:
         self.ended, self.stops, self.injected = False, Counter(), Counter()
         self.out_of_data = set()  # the islands whose chains have ended for that reason
         self.reasons = []  # the island and the reason of every job's end
+
+    def configure(self, config):
+        """Return the [semi_sync] of all sites."""
+        return config
 
     def new_learner(self, island):
         return Marking(island, self.config.fragments)
