@@ -151,8 +151,10 @@ class Reports:
         if (state := hub.run.state) is None:
             return found
         failed = {record.slot for record in list(hub.run.records.values()) if record.status != "committed"}
+        scales = hub.run.requests.latest_scale(state.amendments)
         return replace(
             found,
+            pending_scale=next(iter(scales.values()), None),
             last_slot=next((slot for slot in reversed(range(state.slot)) if slot not in failed), None),
             is_done=hub.run.is_done,
             merged_tokens=state.merged_tokens,

@@ -13,7 +13,7 @@ from typing import Any
 
 from torchtitan_diloco.durable import Lines, sync
 from torchtitan_diloco.errors import unwritable
-from torchtitan_diloco.outer.amendments import Amendment
+from torchtitan_diloco.outer.amendments import AMENDABLE, LR_SCALE, Amendment
 from torchtitan_diloco.outer.budget import Budgets, budgets_of
 from torchtitan_diloco.outer.rollback import Rollback, is_undone
 from torchtitan_diloco.outer.settings_in_effect import Request, still_wanted, without_overruled
@@ -118,6 +118,13 @@ def asked(island_folder: Path) -> dict[str, dict[str, Any]]:
     """Return the active requests by id."""
     latest = dict(_entries(island_folder))
     return {name: changes for name, changes in latest.items() if changes is not None}
+
+
+def unsent_scale(island_folder: Path) -> float | None:
+    """Return the latest requested ``--lr-scale``, unless the island has offered it to a slot."""
+    scales = {name: changes.get(LR_SCALE) for name, changes in asked(island_folder).items()}
+    latest = max((name for name, scale in scales.items() if AMENDABLE[LR_SCALE](scale)), default=None)
+    return None if latest is None or latest in _offers(island_folder) else scales[latest]
 
 
 def _entries(island_folder: Path) -> Iterator[tuple[str, dict[str, Any] | None]]:

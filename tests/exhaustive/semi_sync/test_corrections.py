@@ -9,10 +9,13 @@ from harness.guarded_runs import METHODS, Case, GuardedSite, Learner, times
 from harness.settings import semi_sync_config
 from harness.sites import virtual_network
 from tests.helpers import event_schema
+from tests.helpers.liveness.operated_hub import operated
 from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.observe.events import ALL_REJECTED, AWAITS_CORRECTION
 from torchtitan_diloco.observe.requests import ask
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.alerts import alerts_of
 from torchtitan_diloco.outer.amendments import LR_SCALE
 from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
 
@@ -60,6 +63,9 @@ class Run:
 
     def of(self, island, *kinds):
         return events(self.folder / f"island-{island}", *kinds)
+
+    def pending(self):
+        return [text for text in alerts_of(read_folders(self.folder)) if "is pending" in text]
 
     def scales(self):
         return [each.changes[LR_SCALE][1] for each in self.network.hub.run.amendments]
@@ -112,10 +118,14 @@ def test_jobs_wait_for_one_correction_without_training(run_of, monkeypatch, meth
     assert [site.trained for site in run.sites] == trained
 
     # The sites never run at the same time again.
+    assert not run.pending()
     run.amend(1.0, where)
+    if where != "hub":  # this hub stores no reports
+        (remark,) = run.pending()
+        assert remark.startswith("island 1: `amend --lr-scale 1` is pending")
     rejections = [len(run.of(island, "outlier")) for island in (0, 1)]
     assert run.jobs(1, seconds=80) == ["walltime"]
-    assert run.scales() == [10.0, 1.0]
+    assert run.scales() == [10.0, 1.0] and not run.pending()
     assert run.jobs(0) == ["done"]
     assert [len(run.of(island, "outlier")) for island in (0, 1)] == rejections
     assert 0 in run.of(0, "round")[-1]["participants"]
@@ -185,3 +195,20 @@ def test_a_rollback_ends_a_correction_that_it_undoes(run_of, caplog):
     assert run.jobs(0) == ["done"]
     assert scales == {1.0}
     assert f"({LR_SCALE} = 10.0)" in caplog.text and f"({LR_SCALE} = 0.5)" in caplog.text
+
+
+def test_the_status_of_a_hub_shows_its_pending_correction_to_a_stopped_island(tmp_path):
+    with operated(tmp_path, 0, actions=()) as search:
+        hub = search.deployment
+
+        def remarks():
+            return [text for text in alerts_of(hub.reports.run()) if "is pending" in text]
+
+        search.begin()
+        search.run(1000, lambda: search.history.merges)
+        search.sites[0].method.setup.trace.alert(ALL_REJECTED, "stopped")
+        search.clock.run(1000, lambda: hub.reports.run().islands[0].summary.alerts)
+        assert not remarks()
+        hub.hub.request_amendment(Entry("correction", {LR_SCALE: 0.5}))
+        (remark,) = remarks()
+        assert remark.startswith("island 0: `amend --lr-scale 0.5` is pending")

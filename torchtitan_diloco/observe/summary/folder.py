@@ -13,6 +13,8 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.chain_record import is_chain_stopped, read_chain
+from torchtitan_diloco.observe.events import ALL_REJECTED
+from torchtitan_diloco.observe.requests import unsent_scale
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.island_log import IslandLog
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run, Summary
@@ -62,6 +64,7 @@ class RunFolder:
             run.lighthouse_alert = (self._path / LIGHTHOUSE_ALERT).read_text(errors="replace")
         run.expect()
         self._add_configuration(run)
+        self._add_corrections(run)
         apply_rollbacks(run, requested_rollbacks(self._path))
         mark_retired(run)
         mark_unmerged(run)
@@ -104,6 +107,12 @@ class RunFolder:
         else:
             for log in logs.values():
                 log.update()
+
+    def _add_corrections(self, run: Run) -> None:
+        for island, folder in by_island(self._path):
+            report = run.islands.get(island)
+            if report and ALL_REJECTED in report.summary.alerts:
+                report.pending_scale = unsent_scale(folder)
 
     def _add_configuration(self, run: Run) -> None:
         """Fill in what the events of older versions lack. Only `run` writes config.toml, so it is optional."""

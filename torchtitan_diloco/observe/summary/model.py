@@ -297,6 +297,7 @@ class IslandReport(Struct):
         unmerged_s: Its training time without a merge, if the hub finds that too long or has dropped the island.
         queued_s: Seconds since `slurm submit` queued it again, if it has written no event since.
         queue_s, startup_s: The limits in [alerts], for a view without a hub.
+        pending_scale: The `amend --lr-scale` that waits in its folder, if the guard has stopped it.
     """
 
     summary: Summary = field(default_factory=Summary)
@@ -308,6 +309,7 @@ class IslandReport(Struct):
     queued_s: float | None = None
     queue_s: float = QUEUE_S
     startup_s: float = STARTUP_S
+    pending_scale: float | None = None
 
 
 class Outage(Struct):
@@ -349,6 +351,7 @@ class HubState(Struct):
         queue_s, startup_s: The limits in the hub's [alerts].
         is_done: Whether the run has had its last slot.
         inherited_tokens: The part of ``merged_tokens`` that a branch has from its run, and that no island's account has.
+        pending_scale: The latest `amend --lr-scale` that waits at the hub.
     """
 
     at: float
@@ -364,6 +367,7 @@ class HubState(Struct):
     startup_s: float = STARTUP_S
     is_done: bool = False
     inherited_tokens: int = 0
+    pending_scale: float | None = None
 
 
 class Run(Struct):

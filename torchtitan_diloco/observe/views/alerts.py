@@ -175,6 +175,16 @@ def _rejected_deltas(run: Run) -> Iterator[Alert]:
             yield Alert("outlier", text, island)
 
 
+def _pending_corrections(run: Run) -> Iterator[Alert]:
+    """A waiting job may look again only after hours, and until then its alert keeps asking for `amend`."""
+    at_hub = run.hub_state.pending_scale if run.hub_state else None
+    for island, report in run.islands.items():
+        scale = report.pending_scale or at_hub
+        if scale and ALL_REJECTED in report.summary.alerts:
+            text = f"island {island}: `amend --lr-scale {scale:g}` is pending; its next start takes it if it is lower"
+            yield Alert(ALL_REJECTED, text, island, active=False)
+
+
 def _lost_work(run: Run) -> Iterator[Alert]:
     summaries = run.summaries()
     for island, counts in accounts_of(run).items():
@@ -319,6 +329,7 @@ RULES: tuple[Callable[[Run], Iterator[Alert]], ...] = (
     _failed_islands,
     different_optimizers,
     _raised_by_islands,
+    _pending_corrections,
     _raised_by_the_hub,
     _raised_by_the_lighthouse,
 )
