@@ -297,6 +297,8 @@ def _continue(facts: Facts, marks: Sequence[Mark], end: Mark | None) -> Decision
     if not missing:
         if facts.lacks_weights:
             return _wait_for_weights(facts)
+        if me.is_new and facts.missed:  # under its old identity, the rollback would discard the new model too
+            return Decision(Action.FOUND)
         # A later term would depose this island as soon as they meet.
         is_deposed = not me.is_new and any(mark.term > term for mark in marks)
         return Decision(Action.OVERTAKE if is_deposed else Action.RESTART)

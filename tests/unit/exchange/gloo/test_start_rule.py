@@ -160,6 +160,9 @@ CASES = {
     "the override repeats the rollback too": (
         MISSED, {"marks": [trained(1, ROLLED_BACK)], "is_overridden": True}, Action.ROLL_BACK,
     ),
+    "a last member without a model begins a rolled-back run anew": (
+        MISSED, {"me": Candidate(0), "marks": [trained(1, ROLLED_BACK), emptied(1)]}, Action.FOUND,
+    ),
     # The same name again.
     "one empty folder does not repeat a finished run": (NEW, {"marks": [FINAL]}, "holds the final model at beta:/run"),
     "the wait names the command that does": (NEW, {"marks": [FINAL, emptied(0)]}, "`touch resume-alone`"),
