@@ -52,17 +52,34 @@ REGRESSIONS = (
     141092,  # a job with a higher budget has joined before the others finish
     142216,  # a site without its saved membership waits for one whose folder is refused
 )
+"""Seeds of ``LosslessCampaign``. The codec changes a seed's timing, and so its faults."""
+DEFAULT_REGRESSIONS = (
+    2436,  # every model of a rolled-back run is lost, and its last member has kept its saved membership
+)
 
 
-def search(folder, seed, **settings):
-    with campaign(folder, seed, tokens=160, kind=OperatedCampaign, **settings) as run:
+class LosslessCampaign(OperatedCampaign):
+    """Sends float32 deltas, and averages them without momentum."""
+
+    def configure(self, config):
+        return replace(config, apply="rebase")
+
+
+def search(folder, seed, kind=OperatedCampaign, **settings):
+    with campaign(folder, seed, tokens=160, kind=kind, **settings) as run:
         run.search(FAULTS)
 
 
 @pytest.mark.parametrize("overtake", [False, True])
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=30, sweep=300, pinned=REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=30, sweep=300, pinned=DEFAULT_REGRESSIONS))
 def test_every_chain_ends_with_one_model_from_the_intended_beginning(tmp_path, seed, overtake):
     search(tmp_path, seed, overtake=overtake)
+
+
+@pytest.mark.parametrize("overtake", [False, True])
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=0, sweep=0, pinned=REGRESSIONS))
+def test_so_it_does_with_lossless_deltas(tmp_path, seed, overtake):
+    search(tmp_path, seed, LosslessCampaign, overtake=overtake)
 
 
 def ignore_the_weights(monkeypatch):

@@ -1,6 +1,7 @@
 """After any faults have ended, every island's work is merged again. On a virtual clock, with production spools."""
 
 import operator
+from dataclasses import replace
 
 import pytest
 
@@ -41,6 +42,9 @@ OPERATED_REGRESSIONS = (
     77035,  # the same under "decoupled", at the end of the run
     77036,  # the same, with an amended budget
 )
+"""Seeds of ``LosslessSearch``. The settings change a seed's timing, and so its faults."""
+SLOW_REPLAY = 2436
+"""A seed in which no job of the usual length outlasts a site's replay of the result log."""
 
 
 def recovery_s(search):
@@ -104,14 +108,26 @@ def run_operated(folder, seed, actions=None, kind=OperatedSearch):
         search.search()
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=20, sweep=300))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=20, sweep=300, pinned=(SLOW_REPLAY,)))
 def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp_path, seed):
     run_operated(tmp_path, seed)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=40, sweep=300, pinned=OPERATED_REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=40, sweep=300))
 def test_a_run_on_a_small_corpus_survives_its_operator(tmp_path, seed):
     run_operated(tmp_path, seed, kind=SmallSearch)
+
+
+class LosslessSearch(SmallSearch):
+    """Sends float32 deltas, averages them without momentum, and does not keep pace."""
+
+    def configure(self, config):
+        return replace(config, apply="rebase") if config.method == "diloco" else config
+
+
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=0, sweep=0, pinned=OPERATED_REGRESSIONS))
+def test_so_it_does_with_lossless_deltas(tmp_path, seed):
+    run_operated(tmp_path, seed, kind=LosslessSearch)
 
 
 def keep_the_longest_term(monkeypatch):

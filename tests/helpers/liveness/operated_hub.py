@@ -3,6 +3,7 @@
 Every site has its own folder and chain of jobs. The budget is about one epoch, so that leases meet the epoch's end.
 """
 
+from collections import defaultdict
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +24,7 @@ from torchtitan_diloco.checkpoint.milestone_command import following
 from torchtitan_diloco.checkpoint.milestones import FOLDER, MilestoneWriter
 from torchtitan_diloco.checkpoint.publishers import HubPublisher
 from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.exchange.hub_client.catch_up import LEAST_SAVING_S, LogReader
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.hub.storage.discarded import discard_milestones
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
@@ -36,6 +38,8 @@ SMALL_CORPUS = {"decoupled": 40, "diloco": 14}
 """The corpus of the pinned seeds, in sync intervals of one site. The longest terms are 34 and 4."""
 JOB_S, QUEUE_S, LIMIT_S = 80.0, 40.0, 20_000.0
 LOOK_S = 20.0
+CUT_REPLAYS, RESULTS_PER_STATE = 5, 16
+"""The jobs in a row that may end in their replay of the hub's log, and the int4 results that have a state's bytes."""
 UNMERGED_S = 60 * LEASE_S
 """``island.unmerged_timeout_s``, in the ratio of the defaults."""
 OVERLAP_INTERVALS, OVERLAP_ROUND_TRIPS = 4, 3
@@ -59,6 +63,7 @@ class OperatedSearch(Operator, Undoing, Search):
     chains: A token for the chain of each site that has one, by island.
     finals: The anchors of every state with which the hub has ended the run, by lineage.
     shown: The totals of the last look at the hub's status.
+    replays: By island, its jobs that have replayed the hub's log since it last saved another step.
     cut_off_s: The time for which faults have kept a site from the hub. It then reads on in its own shards.
     """
 
@@ -77,6 +82,7 @@ class OperatedSearch(Operator, Undoing, Search):
         self.most_early = 0.0
         self.observe_undoing(stack)
         self._observe_hub(stack)
+        self._observe_replays(stack)
         finalize = HubRun._finalize
 
         def observe(run, *arguments):
@@ -108,6 +114,16 @@ class OperatedSearch(Operator, Undoing, Search):
         stack.enter_context(mock.patch.object(HubRun, "adopt", observe_adopt))
         stack.enter_context(mock.patch.object(Disk, "save", observe_save))
         self.clock.spawn(partial(self._run_commands, root))
+
+    def _observe_replays(self, stack):
+        self.replays, apply = defaultdict(set), LogReader.apply
+
+        def observe(reader, *arguments):
+            island = reader._merge._island
+            self.replays[island].add(self.sites[island].jobs)
+            return apply(reader, *arguments)
+
+        stack.enter_context(mock.patch.object(LogReader, "apply", observe))
 
     def _run_commands(self, root):
         """Run the milestone command for as long as each hub lives."""
@@ -155,9 +171,10 @@ class OperatedSearch(Operator, Undoing, Search):
                 return
             self.note(f"island {number} starts")
             site.running, site.done = True, False
-            reason = self.deployment.run_job(
-                site, JOB_S * self.rng.choice([0.5, 1, 3]) + 4 * site.link.round_trip_s
-            )
+            saved = site.checkpoint_step
+            reason = self.deployment.run_job(site, self._walltime(site))
+            if site.checkpoint_step != saved:
+                self.replays[number].clear()
             site.running = False
             self.note(f"island {number} ends with step {site.checkpoint_step} saved: {reason}")
             if reason == "done" and has_pending_request(site.home):
@@ -167,6 +184,16 @@ class OperatedSearch(Operator, Undoing, Search):
                 del self.chains[number]
             elif reason == OUT_OF_DATA and self.chains.get(number) is chain:
                 del self.chains[number]
+
+    def _walltime(self, site):
+        """An operator lengthens a site's jobs if they keep ending in their replay of the hub's log, which saves nothing.
+
+        An island prefers the log to the state by their bytes, but on these links each result takes as long as a tensor.
+        """
+        seconds = JOB_S * self.rng.choice([0.5, 1, 3]) + 4 * site.link.round_trip_s
+        if len(self.replays[site.island.id]) >= CUT_REPLAYS:
+            seconds += RESULTS_PER_STATE * self.config.fragments * site.link.round_trip_s / 2 + LEAST_SAVING_S
+        return seconds
 
     def _stop(self, *sites):
         for site in sites:
