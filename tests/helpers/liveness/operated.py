@@ -735,8 +735,10 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
 
     def _require_no_other_model(self, state):
         assert state.states[0].anchor[-1] == self.beginning, "the run begins from the wrong weights"
-        # A checkpoint may hold the slot that a peer commits only now.
         saved = [site for site in self.sites if site.has_model and site not in self.outdated]
+        # A rollback to a checkpoint from before the first slot discards their models.
+        saved = [site for site in saved if generation_of(site.saved_state) >= state.generation]
+        # A checkpoint may hold the slot that a peer commits only now.
         holders = [site.island.id for site in saved if turn_of(site.saved_state) > self.config.fragments]
         assert not holders, f"a second model begins, although {holders} hold the run's"
 
