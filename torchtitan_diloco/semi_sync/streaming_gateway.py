@@ -127,7 +127,9 @@ class StreamingGateway:
         outer = self._session.state
         asked = loop.live_config.wanted(slot, loop.clock, loop.data.sources())
         samples = loop.data.header(outer, interval=loop.own_interval(slot))
-        header = self._session.header(index, slot, loop.counters, finite=True, asked=asked, **samples)
+        header = self._session.header(
+            index, slot, loop.counters, finite=True, asked=asked, heads=outer.heads, **samples
+        )
         if flight.withheld:
             # A slot that reassigns the shards skips the samples of an unusable delta. Otherwise a later header does.
             steps = max(1, header.steps) if loop.data.reassigns else 0

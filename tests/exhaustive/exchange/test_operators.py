@@ -37,6 +37,9 @@ REGRESSIONS = (
     1032,  # a new site overtakes from the state that its interrupted join has downloaded
     1130,  # a finished site serves its model to one whose history has a higher budget than its file
     2015,  # an island finishes a rolled-back run while it is cut off, and only its next job can mark that end
+    2151,  # two histories that have forked in some fragments meet in a slot of another
+    2186,  # the run begins again after purges, and finishes without a site that had its first model
+    2193,  # a second rollback, at a site that has missed the first, brings merges back
     3105,  # an island has sent later slots ahead when its history loses
     133036,  # every site of a rolled-back run is purged
     133050,  # a mark from before the first slot of a run without an identity outlasts the repetition
@@ -50,17 +53,35 @@ REGRESSIONS = (
     141092,  # a job with a higher budget has joined before the others finish
     142216,  # a site without its saved membership waits for one whose folder is refused
 )
+"""Seeds of ``LosslessCampaign``. The codec changes a seed's timing, and so its faults."""
+DEFAULT_REGRESSIONS = (
+    2436,  # every model of a rolled-back run is lost, and its last member has kept its saved membership
+    2522,  # the run is rolled back to a checkpoint from before its first slot
+)
 
 
-def search(folder, seed, **settings):
-    with campaign(folder, seed, tokens=160, kind=OperatedCampaign, **settings) as run:
+class LosslessCampaign(OperatedCampaign):
+    """Sends float32 deltas, and averages them without momentum."""
+
+    def configure(self, config):
+        return replace(config, apply="rebase")
+
+
+def search(folder, seed, kind=OperatedCampaign, **settings):
+    with campaign(folder, seed, tokens=160, kind=kind, **settings) as run:
         run.search(FAULTS)
 
 
 @pytest.mark.parametrize("overtake", [False, True])
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=30, sweep=300, pinned=REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=30, sweep=300, pinned=DEFAULT_REGRESSIONS))
 def test_every_chain_ends_with_one_model_from_the_intended_beginning(tmp_path, seed, overtake):
     search(tmp_path, seed, overtake=overtake)
+
+
+@pytest.mark.parametrize("overtake", [False, True])
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=0, sweep=0, pinned=REGRESSIONS))
+def test_so_it_does_with_lossless_deltas(tmp_path, seed, overtake):
+    search(tmp_path, seed, LosslessCampaign, overtake=overtake)
 
 
 def ignore_the_weights(monkeypatch):
