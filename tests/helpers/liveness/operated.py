@@ -41,8 +41,8 @@ from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
-from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.semi_sync.token_account import HISTORY, TokenAccount
+from torchtitan_diloco.store.folder import IslandPaths
 
 REQUEUES = 50
 """The jobs without progress after which a Slurm chain gives up."""

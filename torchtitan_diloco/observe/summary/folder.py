@@ -103,7 +103,7 @@ class RunFolder:
                 log.update()
 
     def _add_corrections(self, run: Run) -> None:
-        for island, folder in by_island(self._path):
+        for island, folder in RunPaths(self._path).island_folders().items():
             report = run.islands.get(island)
             if report and ALL_REJECTED in report.summary.alerts:
                 report.pending_scale = unsent_scale(folder)
