@@ -26,8 +26,8 @@ from pathlib import Path
 
 from harness.simulation import RECIPE, Fault, Hardware, Simulation, simulate
 from harness.sites import Site
-from torchtitan_diloco.planning.traffic import traffic
 from torchtitan_diloco.slurm.restarts import PAUSES_S, Restart, RestartPolicy
+from torchtitan_diloco.workflows.plan.links import traffic
 
 HOUR_S, WEEK_S = 3600.0, 7 * 86400.0
 JOB_S, LONGEST_QUEUE_S, LONGEST_CUT_S = 24 * HOUR_S, 36 * HOUR_S, 2 * HOUR_S

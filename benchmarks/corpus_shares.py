@@ -29,7 +29,7 @@ from torchtitan_diloco.data.divided.index import SHARDS, load_division
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.planning.corpus_shares import side_by_side
+from torchtitan_diloco.workflows.plan.corpus_shares import side_by_side
 
 SPEEDS = (1.0, 0.32, 0.19)
 SEQ_LEN = 16

@@ -15,8 +15,8 @@ from unittest.mock import patch
 import httpx
 
 from torchtitan_diloco import train
-from torchtitan_diloco.exchange.gossip.direct import DirectMailbox
-from torchtitan_diloco.net.http_client import CHECKSUM
+from torchtitan_diloco.exchange.gossip.remote import DirectMailbox
+from torchtitan_diloco.net.http.client import CHECKSUM
 
 FAILED = "this transfer fails"
 INTACT = "this transfer is intact"

@@ -50,13 +50,13 @@ from torchtitan_diloco import __version__
 from torchtitan_diloco.cli.chaos import WITHOUT_END
 from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.config.parsing.overrides import as_arguments
-from torchtitan_diloco.launcher.chaos.injector import FaultInjector, run_folder
-from torchtitan_diloco.launcher.chaos.plan import load_plan
-from torchtitan_diloco.launcher.command import Launch, torchrun_command
-from torchtitan_diloco.launcher.launch import Dependencies, launch
-from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.observe.goodput import measure
 from torchtitan_diloco.observe.reading import Event, EventTail
+from torchtitan_diloco.workflows.run.chaos.injector import FaultInjector, run_folder
+from torchtitan_diloco.workflows.run.chaos.plan import load_plan
+from torchtitan_diloco.workflows.run.command import Launch, torchrun_command
+from torchtitan_diloco.workflows.run.launch import Dependencies, launch
+from torchtitan_diloco.workflows.run.signals import stop_requests
 
 REPO = Path(__file__).resolve().parents[1]
 CONFIG = REPO / "benchmarks" / "debugmodel.toml"

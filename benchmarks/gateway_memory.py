@@ -20,7 +20,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.planning.resources import gateway_memory, rank_memory
+from torchtitan_diloco.workflows.plan.resources import gateway_memory, rank_memory
 
 HERE = Path(__file__).resolve().parent
 

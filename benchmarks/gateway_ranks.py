@@ -17,7 +17,6 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from torchtitan_diloco.checkpoint.outer import OuterParts
 from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
@@ -29,9 +28,10 @@ from torchtitan_diloco.exchange import find_transport, make_transport
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters, local_part
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup, make_method
-from torchtitan_diloco.sweep.grid import flatten
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.outer_state import OuterParts
+from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 RANKS, FRAGMENTS, LAYERS = 4, 4, 16
 WARM_UP, STEPS, NEVER = 6, 12, 1000

@@ -5,7 +5,7 @@ import statistics
 import time
 from dataclasses import replace
 
-from torchtitan_diloco.planning.failures import CHIPS, FailureModel, simulate, table
+from torchtitan_diloco.workflows.plan.failures import CHIPS, FailureModel, simulate, table
 
 PAPER = {
     "dp": [72, 57, 38, 27, 18],

@@ -36,7 +36,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.observe.reading import Event
-from torchtitan_diloco.planning.model_size import parameter_count
+from torchtitan_diloco.workflows.plan.model_size import parameter_count
 
 CONFIG = Path(__file__).with_suffix(".toml")
 BASE = load_config(CONFIG).config

@@ -24,10 +24,10 @@ from harness.absent_ranks import gather_fsdp_boxes
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.island import muon
-from torchtitan_diloco.planning.gpu_memory import tensor_memory
-from torchtitan_diloco.planning.model_size import parameter_count
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.workflows.plan.gpu_memory import tensor_memory
+from torchtitan_diloco.workflows.plan.model_size import parameter_count
 
 RECIPES = Path(__file__).parents[1] / "train_configs"
 SETTINGS = (
@@ -110,7 +110,7 @@ def compare(case: str) -> tuple[float, float]:
     use_gpu_like_kernels()
     with (
         tempfile.TemporaryDirectory() as folder,
-        mock.patch("torchtitan_diloco.titan.checkpoint_manager.Ranks"),
+        mock.patch("torchtitan_diloco.titan.checkpoint.manager.Ranks"),
     ):
         words = [
             *f"{SETTINGS} {settings} --checkpoint.async_mode=disabled".split(),

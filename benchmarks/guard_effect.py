@@ -56,7 +56,7 @@ from harness.virtual_run import VirtualRun
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.semi_sync.guard import DeltaGuard
+from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard
 
 STEPS = 240
 FACTORS = (4, 8, 12, 16, 24, 32, 48)

@@ -11,7 +11,7 @@ from itertools import product
 from pathlib import Path
 
 from harness.control_traffic import measure
-from torchtitan_diloco.outer.leases import ELASTIC
+from torchtitan_diloco.outer.samples.leases import ELASTIC
 
 
 def main() -> None:

@@ -38,7 +38,7 @@ from harness.events import events
 from harness.ports import free_port
 from harness.real_run import offline, write_config
 from harness.releases import REPO
-from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints
+from torchtitan_diloco.store.commit_marker import complete_checkpoints
 
 SLOTS = 36_000
 FILES = 40_979  # of 11T tokens

@@ -25,17 +25,17 @@ from benchmarks.speed_up.command import run_command
 from benchmarks.speed_up.corpus import prepare_corpus
 from benchmarks.speed_up.report import header, printed, row
 from torchtitan_diloco import api
-from torchtitan_diloco.checkpoint.commit_marker import hashed
-from torchtitan_diloco.checkpoint.milestones import Content, MilestoneWriter, link_or_copy
-from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.cli.eval import Eval, measure
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.export.model import BlankModel
 from torchtitan_diloco.outer.fragments import fingerprint
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.partition import partition
+from torchtitan_diloco.store.commit_marker import hashed
+from torchtitan_diloco.store.milestones import Content, MilestoneWriter, link_or_copy
+from torchtitan_diloco.store.outer_state import write_outer
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.workflows.export.model import BlankModel
 
 STEPS = 1000
 SETTINGS = {

@@ -22,7 +22,7 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig, TrainingConfig
 from torchtitan_diloco.outer.model_outputs import distance, tolerance
 from torchtitan_diloco.titan import cpu
-from torchtitan_diloco.titan.model_outputs import measure, score
+from torchtitan_diloco.titan.model.outputs import measure, score
 
 DEEP = {"n_layers": 40, "dim": 512, "n_heads": 8, "n_kv_heads": 2, "ffn_dim": 1536, "vocab_size": 2048}
 MODELS = {

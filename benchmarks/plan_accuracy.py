@@ -7,9 +7,9 @@ from typing import Any
 
 from harness.measured_settings import LOCAL_RUN
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.planning.link import Link
-from torchtitan_diloco.planning.scenario import Scenario, build_scenario
-from torchtitan_diloco.planning.timing import predict
+from torchtitan_diloco.workflows.plan.link import Link
+from torchtitan_diloco.workflows.plan.scenario import Scenario, build_scenario
+from torchtitan_diloco.workflows.plan.timing import predict
 
 FOLDER = Path(__file__).parent
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from statistics import fmean, quantiles
 
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.outer.saved_membership import Presence, SavedMembership
+from torchtitan_diloco.outer.history.membership import Presence, SavedMembership
 
 RECIPE = Path(__file__).parents[1] / "train_configs" / "llama3_8b.toml"
 SITES = 4

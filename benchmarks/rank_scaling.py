@@ -48,8 +48,8 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import whole_model
 from torchtitan_diloco.outer.sharded import Extent
-from torchtitan_diloco.runtime import in_background
 from torchtitan_diloco.semi_sync.gateways.checksum import ShardedChecksum
+from torchtitan_diloco.util.runtime import in_background
 
 FLAG_RANKS = 32
 CALL_RANKS = 64

@@ -158,11 +158,11 @@ class Ours(Island):
         from torchtitan_diloco.island.group import IslandGroup
         from torchtitan_diloco.island.lifecycle.drain import DrainFlag
         from torchtitan_diloco.island.parameters import IslandParameters
-        from torchtitan_diloco.observe.events import Trace
         from torchtitan_diloco.outer import delta
         from torchtitan_diloco.outer.codec import make_codec
         from torchtitan_diloco.outer.kernels.jit import want
         from torchtitan_diloco.semi_sync import Setup, make_method
+        from torchtitan_diloco.store.events import Trace
 
         wire = job.kind.removesuffix(UNGUARDED)
         guard = GuardConfig(mode="off" if job.kind.endswith(UNGUARDED) else "reject")
@@ -274,7 +274,7 @@ class Stock(Island):
 
 def serve(job: Job, orders: Connection) -> None:
     """Be an island: enter, then do as ordered, one order at a time, and answer each."""
-    from torchtitan_diloco.process import die_with_parent
+    from torchtitan_diloco.util.process import die_with_parent
 
     die_with_parent()
     torch.set_num_threads(1)

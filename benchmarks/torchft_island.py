@@ -52,11 +52,11 @@ from torchtitan.trainer import Trainer
 from torchtitan_diloco.config.load import load_config, take_config_file
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.island.parameters import local_part
-from torchtitan_diloco.observe.events import INCARNATION, Trace
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.store.events import INCARNATION, Trace
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.train import end
+from torchtitan_diloco.util.process import die_with_parent
 
 NEVER = 1 << 40
 

@@ -11,7 +11,7 @@ from greenlet import getcurrent, greenlet
 
 from harness.virtual_clock import VirtualClock
 from harness.virtual_network import Killed
-from torchtitan_diloco import runtime
+from torchtitan_diloco.util import runtime
 
 ALIVE = SimpleNamespace(killed=False)
 REAL_THREADS = {"close-file", "hedge", "hub-store", "torch-threads"}

@@ -21,7 +21,7 @@ from harness.virtual_network import MemoryStore, route
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.rollbacks import Rollbacks
+from torchtitan_diloco.hub.operator_routes import Rollbacks
 from torchtitan_diloco.hub.spool import SpoolReader
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.result_log import ResultLog

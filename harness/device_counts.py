@@ -17,7 +17,7 @@ from pathlib import Path
 from statistics import mode
 from typing import Any
 
-from torchtitan_diloco.selftest.trial import Trial
+from torchtitan_diloco.workflows.run.selftest.trial import Trial
 
 SYNC_EVERY, LAYERS = 20, 2
 MATRICES = 5 * LAYERS

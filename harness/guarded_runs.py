@@ -29,14 +29,14 @@ from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.hub.core import screening
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.outer import outliers
 from torchtitan_diloco.semi_sync import make_method
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.global_model import global_model
-from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
-from torchtitan_diloco.semi_sync.methods.gossip import membership
+from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
+from torchtitan_diloco.semi_sync.methods.gossip import gateway
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
+from torchtitan_diloco.store.amendment_requests import ask
 
 DIM, SEQ_LEN, LR = 32, 16, 0.005
 
@@ -358,7 +358,7 @@ def _gossip(case: Case, config: SemiSyncConfig, learners: list[Learner], folder:
         return job(number, learner, (step, json.dumps(description), tensors))
 
     # A rejected island does not return, so the final average need not wait for it.
-    with mock.patch.object(membership, "LINGER_S", 0.0), ThreadPoolExecutor(len(learners)) as pool:
+    with mock.patch.object(gateway, "LINGER_S", 0.0), ThreadPoolExecutor(len(learners)) as pool:
         return list(pool.map(job, range(len(learners)), learners))
 
 

@@ -13,7 +13,7 @@ from torchtitan_diloco.exchange.hub_client.http import REQUEST_S
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.sites.site_folder import SPOOL_PATIENCE_S
+from torchtitan_diloco.workflows.init.site_folder import SPOOL_PATIENCE_S
 
 
 def receive(hub, member, path, data, start=0):

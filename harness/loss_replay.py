@@ -19,11 +19,11 @@ import numpy as np
 
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.outliers import DeltaReport
-from torchtitan_diloco.semi_sync.guard import DeltaGuard
-from torchtitan_diloco.semi_sync.loss_guard import LossGuard
+from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard
+from torchtitan_diloco.semi_sync.guard.loss import LossGuard
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
+from torchtitan_diloco.store.events import Trace
 
 LEVEL = 2.5
 NOISE = 0.06

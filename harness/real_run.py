@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 
 from harness.events import events
-from torchtitan_diloco.launcher.command import TORCHRUN
+from torchtitan_diloco.workflows.run.command import TORCHRUN
 
 REPO = Path(__file__).parents[1]
 QUICKSTART = REPO / "train_configs" / "quickstart.toml"

@@ -28,15 +28,15 @@ from harness.scripted_islands import ScriptedIsland
 from harness.settings import recipe_tables
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get, keys
-from torchtitan_diloco.config.schema.outer import MergeConfig, MergeGroup, OuterConfig
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.semi_sync import MergeConfig, MergeGroup, OuterConfig
 from torchtitan_diloco.config.validation.consistency import comparable, must_agree
 from torchtitan_diloco.hub.setup.folder import HubFolder
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer.fragments import TensorSpec
 from torchtitan_diloco.outer.kernels.jit import warm_up
-from torchtitan_diloco.planning.model_size import known_shape, parameter_count, tensor_shapes
 from torchtitan_diloco.semi_sync.partition import partition
+from torchtitan_diloco.workflows.plan.model_size import known_shape, parameter_count, tensor_shapes
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 RDA = MergeConfig(method="rda", rules=[MergeGroup(match="tok_embeddings|lm_head", method="mean")])

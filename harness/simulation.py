@@ -37,11 +37,11 @@ from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.planning import resources, timing
-from torchtitan_diloco.planning.link import Link
-from torchtitan_diloco.planning.saving import saves
-from torchtitan_diloco.planning.scenario import Scenario, build_scenario
-from torchtitan_diloco.planning.traffic import fragment_count, traffic
+from torchtitan_diloco.workflows.plan import resources, timing
+from torchtitan_diloco.workflows.plan.link import Link
+from torchtitan_diloco.workflows.plan.links import fragment_count, traffic
+from torchtitan_diloco.workflows.plan.saving import saves
+from torchtitan_diloco.workflows.plan.scenario import Scenario, build_scenario
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 VALUES = 1024  # per fragment of the tiny model

@@ -13,7 +13,6 @@ from typing import Any
 from unittest import mock
 
 from harness.virtual_network import Killed, Route, VirtualClient, VirtualNetwork
-from torchtitan_diloco import runtime
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import Resumable
@@ -21,13 +20,14 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import make_method
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.counted_batches import CountedBatches, Parts
-from torchtitan_diloco.semi_sync.end_of_data import leave_without_data
+from torchtitan_diloco.semi_sync.data.counted import CountedBatches, Parts
+from torchtitan_diloco.semi_sync.data.end_of_data import leave_without_data
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
-from torchtitan_diloco.sweep.grid import flatten
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.util import runtime
+from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 OUT_OF_DATA, HANDS_OVER = "no data", "no data, and still the newest model"
 """Why a job ends whose loader has ended. Only the first also ends its chain."""

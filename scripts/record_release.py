@@ -112,7 +112,7 @@ def record_interface(release: Path, output: Path) -> None:
     from torchtitan_diloco.cli import COMMANDS
     from torchtitan_diloco.config.schema.run import RunConfig
     from torchtitan_diloco.outer.registry import SHIPPED
-    from torchtitan_diloco.sites.schema import Site
+    from torchtitan_diloco.slurm.sites.schema import Site
     from torchtitan_diloco.train import import_trainer
 
     import_trainer()
@@ -121,7 +121,7 @@ def record_interface(release: Path, output: Path) -> None:
     write(output, "run_settings", interface.settings(RunConfig))
     write(output, "site_settings", interface.settings(Site))
     write(output, "routes", {"hub": interface.hub_routes()})
-    sites = sorted(file.stem for file in release.glob("torchtitan_diloco/sites/*.toml"))
+    sites = sorted(file.stem for file in release.glob("torchtitan_diloco/slurm/sites/*.toml"))
     write(output, "names", {"sites": sites, "choices": SHIPPED})
     schema = runpy.run_path(str(release / "tests/helpers/event_schema.py"))
     common, optional = schema["COMMON"], schema.get("OPTIONAL", {})
@@ -148,9 +148,9 @@ def store_runs() -> None:
     """Make one run with the `run` command over a hub, and one over a spool whose messages are kept."""
     from tests.unit.compat import scenario
     from torchtitan_diloco.cli import run
-    from torchtitan_diloco.launcher.command import Launch, torchrun_command
-    from torchtitan_diloco.launcher.launch import Dependencies
     from torchtitan_diloco.net.spool_files import Outbox
+    from torchtitan_diloco.workflows.run.command import Launch, torchrun_command
+    from torchtitan_diloco.workflows.run.launch import Dependencies
 
     def command(launch: Launch) -> list[str]:
         return [

@@ -52,8 +52,8 @@ in_ci=(
 in_full=(
     tests/integration/test_{sync_ranks,gossip_runs,torchtitan_entry,wheel,z_loss,hf_islands}.py
     tests/unit/titan/test_{other_models,muon,warm_start,titan_02,chat_encoding,model_record,hf_models}.py
-    tests/unit/checkpoint/test_initial_weights.py
-    tests/unit/export/test_{export,round_trip}.py
+    tests/unit/titan/checkpoint/test_initial_weights.py
+    tests/unit/workflows/export/test_{export,round_trip}.py
 )
 
 case "${1:-}" in

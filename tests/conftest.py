@@ -30,9 +30,9 @@ from hypothesis import HealthCheck, settings
 
 from tests.helpers import fork_server
 from tests.helpers.seeds import SEED
-from torchtitan_diloco import runtime
 from torchtitan_diloco.net import account_tokens
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util import runtime
+from torchtitan_diloco.util.versions import V04
 
 pytest_plugins = ["tests.helpers.tiers", "tests.helpers.progress"]
 collect_ignore = [] if V04 else ["unit/titan/v04"]

@@ -38,12 +38,12 @@ from torchtitan_diloco.island.lifecycle.drain import listen
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.store.folder import island_name, island_of
 from torchtitan_diloco.titan.api import config_of_command_line, derive
-from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.generate_catalog import inspected_base
-from torchtitan_diloco.titan.own_classes import extended
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.own_code.classes import extended
 from torchtitan_diloco.train import IslandProcess, report, require_torchrun
 from torchtitan_diloco.trainer import DiLoCoTrainer
+from torchtitan_diloco.util.versions import V04
 
 CONFIGS = Path(assets.__file__).parent / "configs"
 """Links to the files in train_configs/, so that an installed package includes them."""

@@ -7,7 +7,6 @@ from copy import deepcopy
 from dataclasses import fields
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import BOS, LONGEST_SEQUENCE
 from torchtitan_diloco.config.dump import drop_unwritable
 from torchtitan_diloco.config.hf_config import chosen_rope
 from torchtitan_diloco.config.load import Resolved
@@ -18,19 +17,20 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
-from torchtitan_diloco.config.validation.titan_version import require_supported
+from torchtitan_diloco.config.validation.titan import require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
-from torchtitan_diloco.outer import first_sequence
-from torchtitan_diloco.outer.compared import TITAN_SERIES
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.outer.samples import first_sequence
+from torchtitan_diloco.outer.spec import TITAN_SERIES
 from torchtitan_diloco.store.migrations.defaults import RECORDED
+from torchtitan_diloco.store.model_record import BOS, LONGEST_SEQUENCE
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
-from torchtitan_diloco.titan.model import island_base, run_model
-from torchtitan_diloco.titan.own_classes import class_of
-from torchtitan_diloco.titan.version import SERIES, V04
+from torchtitan_diloco.titan.model.spec import island_base, run_model
+from torchtitan_diloco.titan.own_code.classes import class_of
+from torchtitan_diloco.util.versions import SERIES, V04
 
 logger = logging.getLogger(__name__)
 
@@ -53,8 +53,8 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     from torchtitan_diloco.data.reading.chat import chat_file
     from torchtitan_diloco.data.reading.run_sources import held_out_placement
     from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM
-    from torchtitan_diloco.titan.dataloader import CorpusDataLoader
-    from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
+    from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+    from torchtitan_diloco.titan.loaders.held_out_loader import HeldOutLoader
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
     cooldown = config.training.cooldown_tokens
@@ -139,7 +139,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
 def record_changes(trainer: Any, resolved: Resolved) -> None:
     """Update what checkpoints record, after flags have changed a result of `trainer_config`. Raises UserError."""
     from torchtitan_diloco.config.validation.consistency import inner_settings
-    from torchtitan_diloco.titan.own_checks import require_usable_parts
+    from torchtitan_diloco.titan.own_code.checks import require_usable_parts
 
     config = _island_settings(resolved, quiet=True)
     corpora = _open_corpora(config) if config.data.sources else {}
@@ -154,9 +154,9 @@ def _island_settings(resolved: Resolved, quiet: bool) -> RunConfig:
     require_allocated_gpus()
     require_supported(resolved.config)
     cpu.install()
-    from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-    from torchtitan_diloco.titan.model_check import check_outer_plugin
-    from torchtitan_diloco.titan.own_checks import require_loader_parts
+    from torchtitan_diloco.config.cooldown import with_cooldown
+    from torchtitan_diloco.titan.checkpoint.model_check import check_outer_plugin
+    from torchtitan_diloco.titan.own_code.checks import require_loader_parts
 
     require_loader_parts(resolved, resolved.config)
     config = with_cooldown(resolved.config)
@@ -196,9 +196,9 @@ def own_code_findings(config: RunConfig) -> list[Finding]:
     cpu.install()
     from torchtitan_diloco.data.reading.chat import chat_file
     from torchtitan_diloco.island.resume_rules import require_same_model
-    from torchtitan_diloco.titan.dataloader import CorpusDataLoader
-    from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
-    from torchtitan_diloco.titan.identity import architecture
+    from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+    from torchtitan_diloco.titan.loaders.held_out_loader import HeldOutLoader
+    from torchtitan_diloco.titan.model.identity import architecture
 
     config = deepcopy(config)
     config.model.flavor_version = _flavor_version(config)
@@ -229,7 +229,7 @@ def own_code_findings(config: RunConfig) -> list[Finding]:
 
 
 def _translate(config: RunConfig, **given: Any) -> Any:
-    from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+    from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
     from torchtitan_diloco.titan.metrics import IslandMetrics
     from torchtitan_diloco.titan.translate import trainer_config as translate
     from torchtitan_diloco.titan.validation import IslandValidator
@@ -246,8 +246,8 @@ def _translate(config: RunConfig, **given: Any) -> Any:
 
 
 def _base_findings(config: RunConfig, trainer: Any) -> list[Finding]:
-    from torchtitan_diloco.titan.own_changes import change_notes
-    from torchtitan_diloco.titan.own_checks import part_notes, require_usable_parts
+    from torchtitan_diloco.titan.own_code.checks import part_notes, require_usable_parts
+    from torchtitan_diloco.titan.own_code.own_changes import change_notes
 
     require_usable_parts(config, trainer)
     return [*change_notes(config, trainer), *part_notes(config, trainer)]

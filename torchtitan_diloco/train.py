@@ -5,7 +5,7 @@
 
 from torchtitan_diloco.island.lifecycle.drain import is_draining, listen
 from torchtitan_diloco.net.account_tokens import fall_back_to
-from torchtitan_diloco.titan.version import require_supported_pair
+from torchtitan_diloco.util.versions import require_supported_pair
 
 if __name__ == "__main__":
     listen()  # a signal would otherwise kill the process during TorchTitan's ten-second import
@@ -23,16 +23,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
-from torchtitan_diloco import findings
-from torchtitan_diloco.address import interface_between_nodes
-from torchtitan_diloco.checkpoint.command_progress import forget_command
-from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
-from torchtitan_diloco.checkpoint.milestone_command import following
-from torchtitan_diloco.checkpoint.publishers import HANDS_OVER, IslandPublisher, runs_at_island
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.load import Resolved, load_again, load_config, take_config_file
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.timeouts import stuck_limit_s, timeouts
+from torchtitan_diloco.config.validation.config_timeouts import stuck_limit_s, timeouts
 from torchtitan_diloco.errors import (
     HubRefusal,
     JobTooShort,
@@ -49,19 +43,25 @@ from torchtitan_diloco.island.accelerator import (
 )
 from torchtitan_diloco.island.lifecycle.failures import classify_failure
 from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
+from torchtitan_diloco.island.lifecycle.stacks import StackWriter
 from torchtitan_diloco.island.lifecycle.thread_watch import threads_watched
 from torchtitan_diloco.island.lifecycle.watchdog import watched
 from torchtitan_diloco.net.reachability import await_lighthouse, moved_address
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
-from torchtitan_diloco.observe.events import INCARNATION, NOT_JOINED, Trace
-from torchtitan_diloco.observe.logs import hush_clients
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.publishers import HANDS_OVER, IslandPublisher, runs_at_island
 from torchtitan_diloco.observe.reading import HUB, SHORT_JOB, read_state
-from torchtitan_diloco.observe.stacks import StackWriter
 from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.preflight.toolchain import explain_failure
-from torchtitan_diloco.process import LAUNCHER_PID, die_with_parent, quick_imports
-from torchtitan_diloco.runtime import describe_failure
+from torchtitan_diloco.store.command_progress import forget_command
+from torchtitan_diloco.store.commit_marker import last_checkpoint
+from torchtitan_diloco.store.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths
+from torchtitan_diloco.util.logs import hush_clients
+from torchtitan_diloco.util.network import interface_between_nodes
+from torchtitan_diloco.util.process import LAUNCHER_PID, die_with_parent, quick_imports
+from torchtitan_diloco.util.runtime import describe_failure
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.check.preflight.toolchain import explain_failure
 
 if TYPE_CHECKING:
     from torchtitan_diloco.trainer import DiLoCoTrainer
@@ -238,7 +238,7 @@ def end(code: int) -> NoReturn:
 def import_trainer() -> None:
     """Import the trainer, TorchTitan and torch.
 
-    On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.cpu.attention``) but still wraps it in ``torch.compile``
+    On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.v03.attention``) but still wraps it in ``torch.compile``
     at import, which would make torch 2.14.1 load its compiler.
     """
     require_supported_pair()
@@ -279,7 +279,7 @@ def train(trainer: "DiLoCoTrainer") -> None:
     import torch
 
     from torchtitan_diloco.island.lifecycle.disk_watch import DiskWatch
-    from torchtitan_diloco.preflight.disk_space import left_by_quota
+    from torchtitan_diloco.workflows.check.preflight.disk_space import left_by_quota
 
     try:
         limit_s = stuck_limit_s(

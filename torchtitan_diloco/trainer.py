@@ -26,23 +26,23 @@ from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.bad_steps import StepSkipper
 from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.island.learning import LearningCheck
 from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.island.muon import choose_products, create_stage_groups
 from torchtitan_diloco.island.slow_ranks import SlowRankWatch
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, NOT_JOINED, Trace
-from torchtitan_diloco.observe.logs import without_message
+from torchtitan_diloco.island.step_checks import LearningCheck
+from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.observe.reading import HUB
-from torchtitan_diloco.outer import first_sequence
-from torchtitan_diloco.outer.compared import FROZEN
+from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.identity import as_settings
-from torchtitan_diloco.outer.rollback import Rollback
-from torchtitan_diloco.semi_sync.end_of_data import leave_without_data
+from torchtitan_diloco.outer.samples import first_sequence
+from torchtitan_diloco.outer.spec import FROZEN
+from torchtitan_diloco.semi_sync.data.end_of_data import leave_without_data
 from torchtitan_diloco.semi_sync.global_model import global_model
-from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
+from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
-from torchtitan_diloco.titan import cpu, model_outputs
+from torchtitan_diloco.store.events import FEWER_NODES, INCARNATION, NOT_JOINED, Trace
+from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import (
     DataloaderExhaustedError,
     backward_passes,
@@ -51,14 +51,16 @@ from torchtitan_diloco.titan.api import (
     gradient_norm,
     local_batch_size,
 )
-from torchtitan_diloco.titan.branch import BranchRecord, start_branch
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint.branch import BranchRecord, start_branch
+from torchtitan_diloco.titan.checkpoint.load_step import LoadStepCheck
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint.model_check import record_model
+from torchtitan_diloco.titan.checkpoint.optimizer_state import keep_hyperparameters
+from torchtitan_diloco.titan.checkpoint.state_precision import keep_state_precision
 from torchtitan_diloco.titan.cuda_graphs import GraphSafeTrainer
-from torchtitan_diloco.titan.dataloader import CorpusDataLoader
-from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
-from torchtitan_diloco.titan.identity import architecture
-from torchtitan_diloco.titan.load_step import LoadStepCheck
-from torchtitan_diloco.titan.loader_position import count_batches, skip_merged_batches
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.loaders.loader_position import count_batches, skip_merged_batches
+from torchtitan_diloco.titan.loaders.upstream import partition_training_data
 from torchtitan_diloco.titan.lr_schedule import (
     ScheduleScale,
     apply_schedule,
@@ -68,17 +70,16 @@ from torchtitan_diloco.titan.lr_schedule import (
 )
 from torchtitan_diloco.titan.method_setup import build_setup, early_download, ends_run, restore_method
 from torchtitan_diloco.titan.metrics import IslandMetrics
-from torchtitan_diloco.titan.model_check import record_model
+from torchtitan_diloco.titan.model import outputs
+from torchtitan_diloco.titan.model.identity import architecture
+from torchtitan_diloco.titan.model.pipeline import last_stage_loss
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
-from torchtitan_diloco.titan.own_classes import overridden
-from torchtitan_diloco.titan.own_loader import FoldedData, ending_together, first_digest
-from torchtitan_diloco.titan.pipeline import last_stage_loss
-from torchtitan_diloco.titan.state_precision import keep_state_precision
+from torchtitan_diloco.titan.own_code.classes import overridden
+from torchtitan_diloco.titan.own_code.own_loader import FoldedData, ending_together, first_digest
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
-from torchtitan_diloco.titan.tensors import model_parameters
 from torchtitan_diloco.titan.train_timeout import TrainTimeout
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
-from torchtitan_diloco.titan.upstream_loader import partition_training_data
+from torchtitan_diloco.util.logs import without_message
 
 logger = logging.getLogger(__name__)
 
@@ -139,7 +140,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             folded = FoldedData(config.loader_ranks, config.island.id, config.semi_sync.num_islands)
             config.dataloader = folded.intercept(config.dataloader)
         identity = architecture(config.model_spec)  # before TorchTitan adapts the config to the job
-        config.agreement |= model_outputs.as_settings(config)  # while the device is still empty
+        config.agreement |= outputs.as_settings(config)  # while the device is still empty
         with without_message("Pipeline Parallel loss is not visible"):
             super().__init__(config)
         cpu.adapt_model(self.model_parts)

@@ -10,8 +10,8 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from benchmarks.speed_up.arms import Model
 from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.util.files import write_whole
 
 DICTIONARIES = Path("/usr/share/dictd")
 EOS = "<|end_of_text|>"

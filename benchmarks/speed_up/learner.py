@@ -16,7 +16,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.muon import split_group
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync.global_model import global_model
-from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
+from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
 
 
 class Learner:

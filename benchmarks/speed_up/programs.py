@@ -16,7 +16,7 @@ from harness.emulated_wan import enter_namespace
 from torchtitan_diloco import cli, train
 from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.parameters import local_part
-from torchtitan_diloco.titan.tensors import canonical_layout
+from torchtitan_diloco.island.tensors import canonical_layout
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 Weights = dict[str, torch.Tensor]

@@ -18,8 +18,8 @@ from benchmarks.speed_up.results import Outcome
 from harness.emulated_wan import Wan, address
 from harness.events import events
 from harness.settings import Settings, with_settings
-from torchtitan_diloco.observe.events import INCARNATION
-from torchtitan_diloco.observe.tokens import TokenCounts, total
+from torchtitan_diloco.observe.figures import TokenCounts, total
+from torchtitan_diloco.store.events import INCARNATION
 
 PORT = 29510
 SHARDS = 64

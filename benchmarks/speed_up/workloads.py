@@ -8,13 +8,13 @@ import torch
 
 from benchmarks.speed_up.arms import Model
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.data.joined import Samples
 from torchtitan_diloco.data.reading.held_out import split
-from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import LRSchedulersContainer
-from torchtitan_diloco.titan.scoring import Scorer
+from torchtitan_diloco.titan.model.scoring import Scorer
 from torchtitan_diloco.titan.sections import from_section
 
 Weights = Mapping[str, torch.Tensor]

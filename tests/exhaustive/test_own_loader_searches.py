@@ -14,7 +14,7 @@ from tests.helpers.liveness.own_loader import (
 )
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.gloo.handover import Handover
-from torchtitan_diloco.semi_sync.counted_batches import CountedBatches
+from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 
 
 @pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=400))

@@ -22,15 +22,15 @@ from tests.golden.codec_reference import Wire
 from tests.golden.compare import Paces
 from tests.golden.reference import DEFAULTS, Outer
 from tests.helpers.timeouts import until
-from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters, canonical_tensors
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.semi_sync import Setup, make_method, pace
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.outer_state import write_outer
 
 VOCABULARY = 61  # odd, so that no number of ranks divides it
 ROW = 8  # tokens

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.net.account_tokens import token_path
-from torchtitan_diloco.net.auth_tokens import TokenFile
 from torchtitan_diloco.net.run_key import RunKey
+from torchtitan_diloco.net.tokens import TokenFile
 
 KEY = RunKey.of(TransportConfig())
 """The key of a run that names no token."""

@@ -10,7 +10,7 @@ from tests.golden.turns import Crashed, Turns
 from tests.helpers.constant_step_island import Pacer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, Script
-from torchtitan_diloco.observe.requests import ask
+from torchtitan_diloco.store.amendment_requests import ask
 
 STEPS = 60
 

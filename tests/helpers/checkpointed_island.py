@@ -13,11 +13,11 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from harness.events import events
 from tests.helpers import islands, tiny
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint import saving
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.observe.events import TOGETHER
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
-from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.store.events import TOGETHER
+from torchtitan_diloco.titan.checkpoint import saving
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 EVERY = 4  # sync interval in steps
@@ -100,7 +100,7 @@ def files_in(folder: str) -> int:
 
 
 def killed(*, folder: str, function: str, number: int, options: dict[str, Any]) -> None:
-    """An island that kills itself at a certain call of a function of ``checkpoint.saving``."""
+    """An island that kills itself at a certain call of a function of ``titan.checkpoint.saving``."""
     original, calls = getattr(saving, function), itertools.count(1)
 
     def counted(*arguments: Any) -> Any:

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from torchtitan_diloco.config.defaults import AUTO_KEYS
 from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.fields import Kind, get, keys, kinds, put
-from torchtitan_diloco.config.schema.outer import MergeGroup
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
+from torchtitan_diloco.config.schema.semi_sync import MergeGroup
 from torchtitan_diloco.config.schema.titan import ParamGroup
 from torchtitan_diloco.outer.registry import SHIPPED
 

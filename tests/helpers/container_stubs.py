@@ -58,7 +58,7 @@ def trainer(words: list[str]) -> None:
     """Read and write each path of the run, or the folder of ``selftest``, and finish."""
     from torchtitan_diloco.config.folders import island_folder
     from torchtitan_diloco.config.load import load_config, take_config_file
-    from torchtitan_diloco.observe.events import INCARNATION, Trace
+    from torchtitan_diloco.store.events import INCARNATION, Trace
 
     if "selftest" in words:
         folder = next(word for word in words if word.startswith("--folder=")).partition("=")[2]

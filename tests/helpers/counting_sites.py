@@ -11,7 +11,7 @@ from harness.sites import Site
 from harness.virtual_network import Route
 from tests.helpers.decoupled import Toy, config_of
 from torchtitan_diloco.config.schema.diloco import IslandConfig
-from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status

@@ -155,7 +155,7 @@ def main() -> None:
     )
     from torchtitan_diloco.errors import Resumable
     from torchtitan_diloco.exchange.gloo.transport import GlooTransport
-    from torchtitan_diloco.process import die_with_parent
+    from torchtitan_diloco.util.process import die_with_parent
 
     die_with_parent()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s.%(msecs)03d %(message)s", datefmt="%H:%M:%S")

@@ -12,7 +12,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.exchange.hub_client.connection import Connection
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 
 
 def train(

@@ -16,9 +16,9 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.runtime import in_background
 from torchtitan_diloco.semi_sync import Setup, make_method
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.util.runtime import in_background
 
 H = 2
 BLOCKS = ("body", "head")

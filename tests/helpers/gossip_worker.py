@@ -14,7 +14,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.exchange.gloo.control_plane import TICKET
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
+from torchtitan_diloco.net.http.client import INCARNATION, ISLAND, RUN
 from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX2, turn_of
 
 

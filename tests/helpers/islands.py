@@ -16,7 +16,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import whole_model
 from torchtitan_diloco.titan.api import CheckpointManager, Trainer
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.trainer import DiLoCoTrainer
 

@@ -16,8 +16,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import Fragment, balanced, whole_model
-from torchtitan_diloco.titan.probe import forward_batch
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.model.probe import forward_batch
+from torchtitan_diloco.util.versions import V04
 
 if V04:
     from torchtitan.distributed.activation_remat import FullActivationRematConfig as Recompute

@@ -6,14 +6,14 @@ import numpy as np
 import torch
 import xxhash
 
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, OptimizerStateConfig
 from torchtitan_diloco.hub.core.slot import MergeJob
+from torchtitan_diloco.net.outer_factory import build_merger
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.kernels.jit import warm_up
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer_factory import build_merger
 
 # Several tiles of any codec with a partial block, stacked experts, and a short vector.
 SHAPES = {"a": (1101, 1001), "experts": (3, 64, 128), "norm": (7,)}

@@ -22,24 +22,24 @@ from torchtitan_diloco.config.schema.diloco import (
     SemiSyncConfig,
     TransportConfig,
 )
-from torchtitan_diloco.config.schema.outer import (
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.semi_sync import (
     CodecConfig,
     MergeConfig,
     MergeGroup,
     OptimizerStateConfig,
     OuterConfig,
 )
-from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.semi_sync import Setup
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.store.events import Trace
 
 STEPS = 24
 

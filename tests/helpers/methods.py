@@ -10,10 +10,10 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup, make_method
-from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
+from torchtitan_diloco.semi_sync.data.assignment import SampleFeed
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.store.events import Trace
 
 
 def method_of(

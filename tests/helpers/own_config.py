@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
 
 RECIPES = "torchtitan_recipes.tests.models.llama3" if V04 else "torchtitan.models.llama3.config_registry"
 MODULE = f"""

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from harness.events import events
 from tests.helpers import islands, tiny
-from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.observe.reading import read_state
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.store.commit_marker import last_checkpoint
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 
 STEPS, MORE, LONG_S = 100_000, 2, 60.0
 

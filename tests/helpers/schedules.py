@@ -28,13 +28,13 @@ from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.outer.data_assignment import split
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
+from torchtitan_diloco.outer.history.lineage import have_diverged, tokens_of
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
-from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
+from torchtitan_diloco.outer.samples.assignment import split
 from torchtitan_diloco.semi_sync import Setup
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import IslandPaths
 
 SERIAL_BITS = 24
@@ -440,7 +440,9 @@ class Schedule:
         self.start(island)
         self.revivals -= 1
 
-    @mock.patch("torchtitan_diloco.outer.rollback._BITS", 1024)  # these token counts hold serial numbers
+    @mock.patch(
+        "torchtitan_diloco.outer.history.rollback._BITS", 1024
+    )  # these token counts hold serial numbers
     def run(self, limit: int = 200_000) -> None:
         for _ in range(limit):
             if not self.net.step():

@@ -25,8 +25,6 @@ from tests.helpers import tiny
 from tests.helpers.jobs import EndlessLoader
 from tests.helpers.phase_faults import FaultyDrainFlag, inject_fault
 from tests.helpers.random_signals import LONG_S, ended
-from torchtitan_diloco.checkpoint import saving
-from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,
@@ -36,17 +34,19 @@ from torchtitan_diloco.config.schema.diloco import (
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo.control_plane import Outbox
 from torchtitan_diloco.exchange.memory import MemoryTransport
-from torchtitan_diloco.exchange.peer.messages import Confirm
+from torchtitan_diloco.exchange.peer.peer_messages import Confirm
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.store.commit_marker import last_checkpoint
 from torchtitan_diloco.titan import method_setup
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint import saving
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.validation import IslandValidator
 from torchtitan_diloco.trainer import DiLoCoTrainer
+from torchtitan_diloco.util.process import die_with_parent
 
 PHASES: tuple[Phase, ...] = get_args(Phase)
 TERM, USR1, KILL = signal.SIGTERM, signal.SIGUSR1, signal.SIGKILL

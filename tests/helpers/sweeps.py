@@ -4,9 +4,9 @@ import json
 from pathlib import Path
 
 from torchtitan_diloco.config.folders import run_folder
-from torchtitan_diloco.launcher.folder import DataIdentity
-from torchtitan_diloco.launcher.launch import Dependencies
-from torchtitan_diloco.launcher.signals import StopRequests
+from torchtitan_diloco.workflows.run.folder import DataIdentity
+from torchtitan_diloco.workflows.run.launch import Dependencies
+from torchtitan_diloco.workflows.run.signals import StopRequests
 
 
 def quiet_dependencies(corpus="a"):

@@ -12,7 +12,7 @@ from datasets import Dataset, load_dataset
 from tests.helpers import checkpointed_island, islands, tiny
 from torchtitan_diloco.titan.api import MetricsProcessor
 from torchtitan_diloco.titan.validation import IslandValidator
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
 
 if V04:
     from torchtitan_diloco.titan.v04 import grain_loader

@@ -22,8 +22,8 @@ from harness.ports import free_port
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import BaseDataLoader, ModelSpec, Trainer
-from torchtitan_diloco.titan.model import model_spec
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.model.spec import model_spec
+from torchtitan_diloco.util.versions import V04
 
 if V04:
     from tests.helpers import titan04

@@ -7,7 +7,7 @@ import numpy as np
 from torchtitan.components.loss import ChunkedLossWrapper
 
 from tests.helpers import checkpointed_island, islands
-from torchtitan_diloco.titan.loss import with_z_loss
+from torchtitan_diloco.titan.model.loss import with_z_loss
 
 
 def reference(logits: np.ndarray, labels: np.ndarray, weight: float) -> tuple[float, float, np.ndarray]:

@@ -27,7 +27,7 @@ from torchtitan_diloco.exchange.gloo import data_plane
 from torchtitan_diloco.exchange.gloo import transport as gloo
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
-from torchtitan_diloco.exchange.peer.effects import Transfer
+from torchtitan_diloco.exchange.peer.messages import Transfer
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterStep
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo

@@ -18,13 +18,13 @@ from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED
-from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.export import export
-from torchtitan_diloco.export.checkpoints import newest
 from torchtitan_diloco.hub.workers.process import PoolConfig
-from torchtitan_diloco.observe.tape import read_script
+from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.tape import read_script
+from torchtitan_diloco.workflows.export.checkpoints import newest
+from torchtitan_diloco.workflows.export.weights import export
 
 SMALL = (
     "--model.dim 32 --model.n_heads 4 --model.n_kv_heads 2 --model.ffn_dim 48 --training.local_batch_size 2 "

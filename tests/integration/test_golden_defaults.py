@@ -18,11 +18,11 @@ from tests.golden.reference import Result, schedule
 from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.mutations import Fault, plant
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.config.schema import outer as outer_schema
+from torchtitan_diloco.config.schema import semi_sync as outer_schema
 from torchtitan_diloco.island import parameters
-from torchtitan_diloco.outer import adaptive, shares, slots
+from torchtitan_diloco.outer import shares, slots
 from torchtitan_diloco.outer.codec import integer
-from torchtitan_diloco.outer.optim import base
+from torchtitan_diloco.outer.optim import adaptive, base
 from torchtitan_diloco.semi_sync import loop_state, streaming_loop
 from torchtitan_diloco.semi_sync.methods import diloco
 

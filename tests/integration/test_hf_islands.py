@@ -8,7 +8,7 @@ import pytest
 from harness.real_run import local_run
 from tests.helpers import hf_models
 from torchtitan_diloco import cli
-from torchtitan_diloco.titan.version import V04, V05
+from torchtitan_diloco.util.versions import V04, V05
 
 pytestmark = [
     pytest.mark.timeout(900),

@@ -8,7 +8,7 @@ from typing import Any
 from tests.helpers import tiny
 from tests.helpers.islands import config_of, run_to_the_end
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 
 H, STEPS, OWN = 4, 13, 9
 

@@ -10,10 +10,10 @@ import pytest
 from harness.ports import free_port
 from harness.real_run import local_run, offline, traces_of_ours, write_config
 from tests.helpers.plugins import FILES, PAGE, write_package
-from torchtitan_diloco.checkpoint.milestones import milestones
-from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.outer.registry import OUTER, TRANSPORT
+from torchtitan_diloco.store.milestones import milestones
+from torchtitan_diloco.store.outer_state import read_outer
 
 SMALL = (
     "--model.n_layers 1 --model.dim 32 --model.n_heads 4 --model.n_kv_heads 2 --model.ffn_dim 48 "

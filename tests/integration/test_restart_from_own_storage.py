@@ -18,7 +18,7 @@ from harness.real_run import HandStarted, offline, traces_of_ours, write_config
 from tests.helpers import event_schema
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.timeouts import port_of
-from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
+from torchtitan_diloco.store.commit_marker import last_checkpoint
 
 SYNC_EVERY, PACE_S = 5, 0.25
 

@@ -16,12 +16,12 @@ from harness.events import events
 from harness.ports import free_port
 from tests.helpers.checkpointed_island import EVERY, SAVE_EVERY, steps_trained
 from tests.helpers.forked_ranks import facts, run_cases
-from torchtitan_diloco.checkpoint.commit_marker import checkpoints
-from torchtitan_diloco.checkpoint.outer import read_outer
-from torchtitan_diloco.checkpoint.saving import Ranks
-from torchtitan_diloco.checkpoint.selection import choose
 from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.store.commit_marker import checkpoints
 from torchtitan_diloco.store.folder import StepPaths
+from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.titan.checkpoint.saving import Ranks
+from torchtitan_diloco.titan.checkpoint.selection import choose
 
 SAVED_AT, STEPS, BUSY = 8, 16, 60
 SAVED = [2, 2]

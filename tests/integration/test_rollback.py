@@ -18,11 +18,9 @@ from tests.helpers.counting_sites import TOKENS, Counting
 from tests.helpers.decoupled import config_of
 from tests.helpers.timeouts import HANG_S, until
 from tests.integration.exchange.conftest import serve
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.checkpoint.outer import OuterParts
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Resumable
@@ -32,9 +30,11 @@ from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.hub.workers.process import PoolConfig
-from torchtitan_diloco.net.auth_tokens import digest
+from torchtitan_diloco.net.tokens import digest
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.summary.stored import Received, save_report
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.store.outer_state import OuterParts
 
 STEPS, SPIKE, POISON = 64, 20, 3
 MILESTONES = DiskPolicy(milestone_interval=8, milestones_kept=0)

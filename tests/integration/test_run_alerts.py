@@ -9,8 +9,8 @@ from safetensors.torch import load_file
 from harness.real_run import local_run, write_config
 from tests.helpers import event_schema
 from tests.helpers.webhook import SECRET, webhook
-from torchtitan_diloco.checkpoint.milestones import milestones
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.store.milestones import milestones
 
 
 def test_a_run_whose_islands_all_diverge_fails_and_keeps_its_milestones(tmp_path, corpus, capsys):

@@ -9,8 +9,8 @@ from harness.real_run import local_run, write_config
 from tests.helpers.held_out_run import evaluate
 from tests.helpers.ledgers import merged_samples
 from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.observe.requests import ask
-from torchtitan_diloco.outer.amendments import LR, LR_SCALE, SYNC_EVERY
+from torchtitan_diloco.outer.history.amendments import LR, LR_SCALE, SYNC_EVERY
+from torchtitan_diloco.store.amendment_requests import ask
 
 COMMON = (
     "--model.n_layers 1 --model.dim 32 --model.n_heads 2 --model.n_kv_heads 2 --model.ffn_dim 64 "

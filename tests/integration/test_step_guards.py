@@ -22,10 +22,10 @@ from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.status import headline, run_status
-from torchtitan_diloco.semi_sync.loss_guard import LossLevel
+from torchtitan_diloco.semi_sync.guard.loss import LossLevel
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.titan.api import Trainer
-from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.step_losses import StepLosses
 from torchtitan_diloco.trainer import DiLoCoTrainer
 

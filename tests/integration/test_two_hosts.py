@@ -14,7 +14,7 @@ from tests.helpers.hosts import on_host
 from tests.helpers.site_proxies import PlainProxy
 from tests.helpers.wan import needs_root, running
 from torchtitan_diloco.observe.reading import read_state
-from torchtitan_diloco.selftest.trial import CONFIG
+from torchtitan_diloco.workflows.run.selftest.trial import CONFIG
 
 pytestmark = needs_root
 

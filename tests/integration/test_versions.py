@@ -19,7 +19,7 @@ from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import LighthouseProcess
 from tests.helpers.timeouts import until
 from tests.unit.compat.scenario import hub
-from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
+from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, V04
 
 OLD, NEW = os.environ.get("DILOCO_PYTHON_03", str(REPO / ".venv/bin/python")), sys.executable
 

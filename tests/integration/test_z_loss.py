@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.helpers.forked_ranks import facts, run_cases
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
 
 TP = {"parallelism.tensor_parallel_degree": 2}
 BACKEND = "parallelism.spmd_backend"

@@ -22,7 +22,7 @@ import psutil
 
 from harness.ports import free_port
 from tests.slurm.ordinary_user import DEFAULTS, USER, reading_everything, write_banners
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.util.process import die_with_parent
 
 DAEMONS = ("munged", "mungekey", "slurmctld", "slurmd", "srun")
 FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)

@@ -20,7 +20,7 @@ from tests.helpers.doc_pages import blocks, commands
 from tests.helpers.timeouts import HANG_S, until
 from tests.slurm.login_node import LoginNode
 from tests.slurm.test_two_clusters import clusters, wan  # noqa: F401
-from torchtitan_diloco.checkpoint.outer import read_outer
+from torchtitan_diloco.store.outer_state import read_outer
 
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 BUDGET = 150_000

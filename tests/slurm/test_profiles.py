@@ -9,7 +9,7 @@ import pytest
 from tests.slurm.cluster import Cluster
 from tests.slurm.ordinary_user import as_user
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.sites.load import load_site, site_names
+from torchtitan_diloco.slurm.sites.profiles import load_site, site_names
 
 
 @pytest.fixture(scope="module")

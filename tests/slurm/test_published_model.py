@@ -18,12 +18,12 @@ from tests.helpers.doc_pages import blocks
 from tests.helpers.timeouts import HANG_S, port_of
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import LoginNode
-from tests.unit.export.test_export import read
+from tests.unit.workflows.export.test_export import read
 from torchtitan_diloco import cli
-from torchtitan_diloco.checkpoint.command_progress import progress_in
-from torchtitan_diloco.checkpoint.milestones import milestones
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
+from torchtitan_diloco.store.command_progress import progress_in
+from torchtitan_diloco.store.milestones import milestones
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

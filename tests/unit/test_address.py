@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from torchtitan_diloco import address
-from torchtitan_diloco.address import advertised, interface_towards
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.listening import bind
+from torchtitan_diloco.util import network as address
+from torchtitan_diloco.util.listening import bind
+from torchtitan_diloco.util.network import advertised, interface_towards
 
 HERE, ELSEWHERE = "http://127.0.0.1:29510", "http://192.0.2.7:29510"
 

@@ -14,9 +14,9 @@ from torchtitan_diloco import api
 from torchtitan_diloco.api.progress import Output
 from torchtitan_diloco.api.reference import page
 from torchtitan_diloco.api.repeats import model_inputs, replace_export
-from torchtitan_diloco.checkpoint.model_record import EXPORTED_BY
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.model_record import EXPORTED_BY
 
 REPO = Path(__file__).parents[2]
 

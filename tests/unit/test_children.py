@@ -11,12 +11,12 @@ import psutil
 import pytest
 
 from tests.helpers.timeouts import HANG_S, until
-from torchtitan_diloco import process
-from torchtitan_diloco.net.http_server import http_server
-from torchtitan_diloco.process import Child, reap_orphans
-from torchtitan_diloco.user_command import run_command
+from torchtitan_diloco.net.http.server import http_server
+from torchtitan_diloco.util import process
+from torchtitan_diloco.util.process import Child, reap_orphans
+from torchtitan_diloco.util.user_command import run_command
 
-ROOT = Path(process.__file__).parent
+ROOT = Path(process.__file__).parents[1]
 
 
 def uses(source, name):
@@ -110,7 +110,7 @@ def test_reaping_orphans_keeps_the_exit_code_of_a_child():
 
 def test_a_child_gets_the_signal_when_its_parent_is_killed():
     code = (
-        "import signal; from torchtitan_diloco.process import Child\n"
+        "import signal; from torchtitan_diloco.util.process import Child\n"
         "child = Child(['sleep', '300'], own_session=True, parent_death_signal=signal.SIGTERM)\n"
         "print(child.pid, flush=True); signal.pause()"
     )

@@ -16,9 +16,9 @@ from torchtitan_diloco.cli import usage
 from torchtitan_diloco.config.load import _Loader, take_config_file
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.chaos.plan import load_plan
-from torchtitan_diloco.sites.load import load_site
-from torchtitan_diloco.sweep.grid import parse_axes, read_arms
+from torchtitan_diloco.slurm.sites.profiles import load_site
+from torchtitan_diloco.workflows.run.chaos.plan import load_plan
+from torchtitan_diloco.workflows.run.sweep.grid import parse_axes, read_arms
 
 REPO = Path(__file__).parents[2]
 PAGES = [

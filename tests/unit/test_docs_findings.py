@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.doc_pages import blocks
-from torchtitan_diloco import findings
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.findings import checks
+from torchtitan_diloco.workflows.check import checks, findings
 
 REPO = Path(__file__).parents[2]
 BLOCK = re.compile(r"^ *```toml[^\n]*\n(.*?)^ *```$|<<'?(\w+)'?\n(\[.*?)^\2$", re.MULTILINE | re.DOTALL)

@@ -57,7 +57,7 @@ def test_the_page_names_every_field_of_a_slot_header() -> None:
 
 
 def test_the_page_names_every_query_parameter_that_the_hub_requires() -> None:
-    files = [REPO / "torchtitan_diloco" / name for name in ("hub/http/routes.py", "net/http_body.py")]
+    files = [REPO / "torchtitan_diloco" / name for name in ("hub/http/routes.py", "net/http/body.py")]
     source = "".join(file.read_text(encoding="utf-8") for file in files)
     required = set(re.findall(r'query\(request, "(\w+)"\)', source))
     section = PAGE.partition("### Routes")[2].partition("\n### ")[0]

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco import durable
-from torchtitan_diloco.durable import InPlaceFile, lock_file, write_whole
+from torchtitan_diloco.util import files
+from torchtitan_diloco.util.files import InPlaceFile, lock_file, write_whole
 
 
 def test_a_failed_rewrite_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,7 +89,7 @@ def test_a_direct_write_is_whole_also_where_the_file_system_refuses_it(size, ref
             raise OSError(errno.EINVAL, "Invalid argument")
         return real_write(descriptor, piece[:4096])
 
-    monkeypatch.setattr(durable, "DIRECT_BYTES", 8192)
+    monkeypatch.setattr(files, "DIRECT_BYTES", 8192)
     monkeypatch.setattr(fcntl, "fcntl", control)
     monkeypatch.setattr(os, "write", write)
     write_whole(tmp_path / "state", [data[:3], b"", data[3:20_000], data[20_000:]], direct=True)

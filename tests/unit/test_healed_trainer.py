@@ -12,12 +12,12 @@ from tests.helpers import islands, tiny
 from torchtitan_diloco.exchange.memory import MemoryTransport
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.titan import method_setup
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 EVERY, STEPS, HEALED_AT, STOPPED_AT = 4, 16, 9, 8

@@ -12,14 +12,15 @@ import pytest
 
 from harness.events import events
 from tests.helpers.timeouts import HANG_S, until
-from torchtitan_diloco import runtime
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle import watchdog
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.lifecycle.thread_watch import threads_watched
 from torchtitan_diloco.observe import heartbeats
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.runtime import (
+from torchtitan_diloco.semi_sync.waiting import wait_for
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.util import runtime
+from torchtitan_diloco.util.runtime import (
     describe_failure,
     end_training,
     end_training_unless,
@@ -28,7 +29,6 @@ from torchtitan_diloco.runtime import (
     report_only,
     start_thread,
 )
-from torchtitan_diloco.semi_sync.waiting import wait_for
 
 ROOT = Path(runtime.__file__).parent
 THREADS = {
@@ -45,12 +45,12 @@ FUTURES = {"in_background", "submit", "create_task", "ensure_future", "run_in_ex
 STARTS_THREADS = {"runtime.py", "standalone/forward.py", "standalone/mirror.py"}
 """The standalone scripts run without the package. Their threads end their counterparts' waits themselves."""
 HAS_POOL = {
-    "checkpoint/island_milestones.py", "data/file_progress.py", "exchange/gossip/channel.py", "exchange/heal.py",
+    "titan/checkpoint/milestones.py", "data/file_progress.py", "exchange/gossip/channel.py", "exchange/heal.py",
     "hub/http/bodies.py", "hub/http/routes.py", "hub/speed.py", "hub/storage/offload.py", "hub/storage/result_log.py",
     "hub/storage/write_queue.py", "hub/workers/service.py", "net/chunks.py", "outer/kernels/jit.py",
-    "outer/kernels/threads.py", "sites/transfer.py", "titan/checkpoint_manager.py",
+    "outer/kernels/threads.py", "workflows/init/transfer.py", "titan/checkpoint/manager.py",
 }  # fmt: skip
-"""Add a file only if it reads the result of each job, or passes the job's future to ``runtime.follow``."""
+"""Add a file only if it reads the result of each job, or passes the job's future to ``util.runtime.follow``."""
 HAS_NO_FUTURE = ("writes.submit", "transport.submit", "tasks.create_task", "pumps.create_task")
 """A ``WriteQueue``, a transport and a ``TaskGroup`` raise the errors of their jobs themselves."""
 

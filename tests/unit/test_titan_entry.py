@@ -13,17 +13,17 @@ import torchtitan.train
 
 from tests.helpers.own_config import write_project
 from torchtitan_diloco import config_registry, train
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import OtherDefaults, UserError
-from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.store.events import INCARNATION
 from torchtitan_diloco.store.migrations.defaults import edition_1
-from torchtitan_diloco.titan import model_outputs
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.model import outputs
 from torchtitan_diloco.trainer import DiLoCoTrainer
+from torchtitan_diloco.util.versions import V04
 
 pytestmark = pytest.mark.ci
 TABLES = "[[islands]]\nid = 0\n[[islands]]\nid = 1\nmetrics.log_freq = 9\n"
@@ -132,7 +132,7 @@ def counts(module, enter, monkeypatch):
         return real_open(file, *arguments, **options)
 
     def build(config):
-        assert model_outputs.as_settings(config)  # the trainer builds the user's model for this
+        assert outputs.as_settings(config)  # the trainer builds the user's model for this
         return config
 
     monkeypatch.setattr(train, "build", build)

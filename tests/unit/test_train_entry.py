@@ -19,8 +19,8 @@ from torchtitan_diloco import train
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import HubRefusal
-from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.observe.reading import HUB, read_state
+from torchtitan_diloco.store.events import INCARNATION
 
 QUICKSTART = Path(__file__).parents[2] / "train_configs" / "quickstart.toml"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from torchtitan_diloco.units import duration, size
+from torchtitan_diloco.util.units import duration, size
 
 
 @pytest.mark.parametrize(

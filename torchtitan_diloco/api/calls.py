@@ -19,7 +19,7 @@ from typing import Any
 from torchtitan_diloco.api.plugins import declare_plugins
 from torchtitan_diloco.api.progress import Output
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.process import Child
+from torchtitan_diloco.util.process import Child
 
 RUNNING = "TORCHTITAN_DILOCO_API_TASKS"
 """Environment variable that lists the tasks of a process's ancestors."""

@@ -7,7 +7,7 @@ _PROGRESS = re.compile(
     r"\[(?P<time>[\d:]+)\] island (?P<island>\d+) [^:]+: step (?P<step>\d+)"
     r"(/(?P<steps>\d+)| \((?P<percent>[\d.]+)% of the budget\)), loss (?P<loss>[^,]+),"
 )
-"""A line of ``launcher.display.View``."""
+"""A line of ``workflows.run.display.View``."""
 BAR_WIDTH = 24
 
 

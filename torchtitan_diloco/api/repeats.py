@@ -10,7 +10,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.model_record import AVERAGED, EXPORTED_BY
 from torchtitan_diloco.config.defaults import KEPT_KEYS, KEYS
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import as_written
@@ -20,9 +19,10 @@ from torchtitan_diloco.config.schema.fields import items
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
-from torchtitan_diloco.paths import files_below
 from torchtitan_diloco.store.folder import RunPaths, StepPaths
 from torchtitan_diloco.store.migrations.starting_file import text_of_0_6
+from torchtitan_diloco.store.model_record import AVERAGED, EXPORTED_BY
+from torchtitan_diloco.util.paths import files_below
 
 _TRAINED_TOKENIZER = re.compile(r"(?<=-tokenizer-)[0-9a-f]{8}$")
 """The digest in the name of a tokenizer that `init` has trained. It depends on the release of ``tokenizers``."""
@@ -64,9 +64,9 @@ def _arguments(settings: Mapping[str, Any]) -> list[Any]:
 def is_trained(folder: Path, argv: list[str]) -> bool:
     """Return whether ``folder`` holds a successful run with the settings and data of this `run` command."""
     from torchtitan_diloco.cli.run import PARSER, request_of
-    from torchtitan_diloco.launcher.launch import prepare_data
     from torchtitan_diloco.observe.summary.folder import read_folders
     from torchtitan_diloco.observe.views.alerts import has_diverged
+    from torchtitan_diloco.workflows.run.launch import prepare_data
 
     options, overrides = PARSER.parse(argv)
     request = request_of(

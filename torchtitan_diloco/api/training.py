@@ -13,8 +13,8 @@ from torchtitan_diloco.api.run import Run
 from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, Resumable
-from torchtitan_diloco.starting.inputs import Inputs
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
+from torchtitan_diloco.workflows.init.inputs import Inputs
 
 _LOG_BYTES = 1 << 16
 _TRACEBACK = re.compile(r"^(\[rank\d+\]: |)Traceback .*\n(?:\1 .*\n)+.*", re.MULTILINE)

@@ -11,8 +11,8 @@ from torchtitan_diloco.cli.stdio import best_effort_output, escape_unencodable_o
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import EXIT_DONE, Resumable, UserError
-from torchtitan_diloco.launcher.signals import stop_requests
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.util.process import die_with_parent
+from torchtitan_diloco.workflows.run.signals import stop_requests
 
 
 def train(file: str, settings: list[str], flags: list[str], reuse: bool) -> dict[str, Any]:

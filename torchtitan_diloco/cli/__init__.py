@@ -18,7 +18,7 @@ from torchtitan_diloco.errors import (
     Resumable,
     UserError,
 )
-from torchtitan_diloco.launcher.signals import stop_requests
+from torchtitan_diloco.workflows.run.signals import stop_requests
 
 PROGRAM = "torchtitan-diloco"
 

@@ -6,15 +6,15 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-from torchtitan_diloco.config.parsing.times import seconds
+from torchtitan_diloco.config.cooldown import with_cooldown
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.planning.link import parse_link
-from torchtitan_diloco.planning.scenario import build_scenario
-from torchtitan_diloco.planning.shortest_job import shortest_job_s
-from torchtitan_diloco.planning.timing import predict
 from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.util.times import seconds
+from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.workflows.plan.scenario import build_scenario
+from torchtitan_diloco.workflows.plan.shortest_job import shortest_job_s
+from torchtitan_diloco.workflows.plan.timing import predict
 
 ASSUMED_WAN = "1Gbit,50ms"
 """The run's file does not describe its links."""

@@ -15,16 +15,16 @@ from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.chaos import proxy
-from torchtitan_diloco.launcher.chaos.injector import FaultInjector, run_folder
-from torchtitan_diloco.launcher.chaos.plan import Plan, load_plan
-from torchtitan_diloco.launcher.launch import Dependencies, launch
-from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.observe.goodput import Goodput, measure
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields
 from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.workflows.run.chaos import proxy
+from torchtitan_diloco.workflows.run.chaos.injector import FaultInjector, run_folder
+from torchtitan_diloco.workflows.run.chaos.plan import Plan, load_plan
+from torchtitan_diloco.workflows.run.launch import Dependencies, launch
+from torchtitan_diloco.workflows.run.signals import stop_requests
 
 WITHOUT_END = 1_000_000
 """Effectively unlimited restarts, because islands are killed on purpose."""

@@ -14,7 +14,6 @@ from typing import Annotated, Any, Literal
 import numpy as np
 import tyro
 
-from torchtitan_diloco import units
 from torchtitan_diloco.cli.arguments import (
     Also,
     Parser,
@@ -41,23 +40,24 @@ from torchtitan_diloco.data.divided.index import (
 )
 from torchtitan_diloco.data.divided.parts import checked_parts, missing_parts
 from torchtitan_diloco.data.manifest import FileRecord
-from torchtitan_diloco.data.megatron import read_index
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.prepare import Manifest, Progress, Settings, load_manifest, prepare
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
 from torchtitan_diloco.data.stamp import open_corpus, verify_once
 from torchtitan_diloco.data.tokens.formats import TokenFile, recorded_tokenizer
 from torchtitan_diloco.data.tokens.listing import FORMATS, Location, is_token_source
+from torchtitan_diloco.data.tokens.megatron import read_index
 from torchtitan_diloco.data.tokens.reader import require_tokenizer
 from torchtitan_diloco.data.tokens.source import TokenSource, described_files
 from torchtitan_diloco.data.tokens.text import decoded, first_ids, tokenizer_warnings
 from torchtitan_diloco.data.tokens.vocabulary import Vocabulary, vocabulary_of
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields, token_lines
-from torchtitan_diloco.sites.load import load_site
-from torchtitan_diloco.sites.transfer import Files, Place, Transfer
+from torchtitan_diloco.slurm.sites.profiles import load_site
+from torchtitan_diloco.util import units
+from torchtitan_diloco.workflows.init.transfer import Files, Place, Transfer
+from torchtitan_diloco.workflows.run.signals import interruptible
 
 _FLAGS = Settings(input="--input", output="--output", tokenizer="--tokenizer", seq_len="--seq-len")
 

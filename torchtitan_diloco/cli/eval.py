@@ -13,12 +13,12 @@ from torchtitan_diloco.cli.export import AverageOption, select
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.findings.inputs import overlap_warnings
 from torchtitan_diloco.observe.scores import Score, describe, scores, source_fields, with_perplexity
 from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.workflows.check.inputs import overlap_warnings
 
 if TYPE_CHECKING:
-    from torchtitan_diloco.export.checkpoints import Checkpoint
+    from torchtitan_diloco.workflows.export.checkpoints import Checkpoint
 
 
 @dataclass(kw_only=True, slots=True)
@@ -81,7 +81,7 @@ def measure(options: Eval) -> tuple["Checkpoint", Score, dict[str, Score]]:
         )
     for warning in overlap_warnings(config, data.corpus, data.setting) if data.corpus else ():
         print(f"warning: {warning}", file=sys.stderr)
-    from torchtitan_diloco.export.evaluate import evaluate_mixture
+    from torchtitan_diloco.workflows.export.evaluate import evaluate_mixture
 
     return chosen, *evaluate_mixture(chosen, config, data, options.batch_size, options.sequences)
 

@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import tyro
 
-from torchtitan_diloco.checkpoint.milestones import is_milestone
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, shown, shown_as_output
 from torchtitan_diloco.cli.sources import is_run_file, run_folders
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stored_defaults import trained_config
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths, StepPaths
-from torchtitan_diloco.units import size
+from torchtitan_diloco.store.milestones import is_milestone
+from torchtitan_diloco.util.units import size
+from torchtitan_diloco.workflows.run.signals import interruptible
 
 if TYPE_CHECKING:
-    from torchtitan_diloco.export.average import Average
-    from torchtitan_diloco.export.checkpoints import Checkpoint
+    from torchtitan_diloco.workflows.export.average import Average
+    from torchtitan_diloco.workflows.export.checkpoints import Checkpoint
 
 FORMATS = {
     "dcp": 'load it in TorchTitan with: checkpoint.initial_load_path = "{}"',
@@ -118,8 +118,8 @@ def select(
         )
     has_file = _config_file(run, file, required=file is not None).is_file()
     config = run_config(run, file) if has_file else RunConfig()
-    from torchtitan_diloco.export.average import newest_mean
-    from torchtitan_diloco.export.checkpoints import newest
+    from torchtitan_diloco.workflows.export.average import newest_mean
+    from torchtitan_diloco.workflows.export.checkpoints import newest
 
     chosen = newest(run, config, island, step, hub)
     if not has_file:
@@ -151,7 +151,7 @@ def write_export(options: Export) -> RunConfig:
     if not to.absolute().parent.is_dir():
         raise UserError(f"--output: there is no folder {to.absolute().parent}; create it, or name another")
     chosen, config = select(run, options.config, options.island, options.step, options.hub, options.average)
-    from torchtitan_diloco.export import export
+    from torchtitan_diloco.workflows.export.weights import export
 
     print(f"reading {chosen.describe()}", flush=True)
     with interruptible():

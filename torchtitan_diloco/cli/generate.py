@@ -16,11 +16,11 @@ from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
 from torchtitan_diloco.cli.export import AverageOption, is_export, select
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.signals import interruptible
-from torchtitan_diloco.titan.version import INSTALL_TRANSFORMERS
+from torchtitan_diloco.util.versions import INSTALL_TRANSFORMERS
+from torchtitan_diloco.workflows.run.signals import interruptible
 
 if TYPE_CHECKING:
-    from torchtitan_diloco.export.checkpoints import Checkpoint
+    from torchtitan_diloco.workflows.export.checkpoints import Checkpoint
 
 TOP_K = 50
 
@@ -88,10 +88,10 @@ def _continue_checkpoint(chosen: "Checkpoint", config: RunConfig, options: Gener
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
-    from torchtitan_diloco.export import write
-    from torchtitan_diloco.export.generate import continue_text
-    from torchtitan_diloco.export.hf_assets import NotForTransformers
-    from torchtitan_diloco.export.trained import TrainedModel
+    from torchtitan_diloco.workflows.export.generate import continue_text
+    from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers
+    from torchtitan_diloco.workflows.export.trained import TrainedModel
+    from torchtitan_diloco.workflows.export.weights import write
 
     trained = TrainedModel.of(chosen, config)
     is_described = trained.declared_shape().name or trained.config.model.hf_fields
@@ -110,7 +110,7 @@ def _continue(folder: Path, options: Generate) -> str:
     import transformers
 
     from torchtitan_diloco.config.tokenizer import read_config
-    from torchtitan_diloco.export.tokenizer import GENERIC_CLASS
+    from torchtitan_diloco.workflows.export.tokenizer import GENERIC_CLASS
 
     transformers.logging.disable_progress_bar()
     # It warns if a model with Llama 3.1's RoPE scaling declares a short context, which changes no output.

@@ -7,22 +7,22 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from torchtitan_diloco import findings
 from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, path_items
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup import unit
-from torchtitan_diloco.hub.setup.backup import BACKUP, backup_script
 from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
+from torchtitan_diloco.hub.setup.host_scripts import BACKUP, backup_script
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
-from torchtitan_diloco.hub.spool_mirrors import uses_rclone
-from torchtitan_diloco.listening import is_loopback, lacks_privilege, port_of, privileged_port_remedy
+from torchtitan_diloco.hub.spool_sites import uses_rclone
 from torchtitan_diloco.net.alert_receivers import check_receivers
-from torchtitan_diloco.sites.load import folders
-from torchtitan_diloco.sites.site_folder import COMMANDS, site_folder
+from torchtitan_diloco.slurm.sites.profiles import folders
 from torchtitan_diloco.standalone.mirror import RCLONE
+from torchtitan_diloco.util.listening import is_loopback, lacks_privilege, port_of, privileged_port_remedy
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.init.site_folder import COMMANDS, site_folder
 
 MAX_ISLANDS = 1024
 DAYS = 365
@@ -85,7 +85,11 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
 
 def add(file: Path, island: int, hosts: Sequence[str]) -> None:
     """Give one island a token and a folder, even if it was revoked. Raises UserError."""
-    from torchtitan_diloco.findings.stored_run import COUNT, counts_tables, hub_state  # slow: imports Arrow
+    from torchtitan_diloco.workflows.check.stored_run import (  # slow: imports Arrow
+        COUNT,
+        counts_tables,
+        hub_state,
+    )
 
     run = _load(file)
     config, folder = run.config, RunHubFolder(run)
@@ -111,7 +115,7 @@ def show_certificate(hub: Identity) -> None:
 def _load(file: Path) -> Resolved:
     """Load the run's file. Tables that were added after the run began describe later sites."""
     # `hub serve` imports this module too, and needs no reader of corpora.
-    from torchtitan_diloco.findings.stored_run import COUNT, initial_islands
+    from torchtitan_diloco.workflows.check.stored_run import COUNT, initial_islands
 
     run = load_config(file).with_model()
     count = initial_islands(run)
@@ -120,7 +124,7 @@ def _load(file: Path) -> Resolved:
 
 def _require_fit(run: Resolved) -> None:
     """Raise UserError if the hub would refuse the sites' jobs."""
-    from torchtitan_diloco.findings.stored_run import run_findings  # slow: imports Arrow
+    from torchtitan_diloco.workflows.check.stored_run import run_findings  # slow: imports Arrow
 
     found = list(run_findings(run, run.config, at_site=False, may_connect=False))
     findings.require_no_errors(found)

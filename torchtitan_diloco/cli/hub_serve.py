@@ -9,9 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-from torchtitan_diloco.checkpoint.command_progress import forget_command
-from torchtitan_diloco.checkpoint.milestone_command import SETTING, following
-from torchtitan_diloco.checkpoint.publishers import HubPublisher
 from torchtitan_diloco.cli.arguments import RunFile, shown
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import load_config
@@ -19,18 +16,21 @@ from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expand
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.heartbeat import Heartbeat
-from torchtitan_diloco.hub.log_repeats import without_repeats
 from torchtitan_diloco.hub.restarts import EXIT_REPLACED, push_failure, supervise
-from torchtitan_diloco.hub.storage.ownership import claim
-from torchtitan_diloco.launcher.command import RUN_ID
-from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.account_tokens import fall_back_to, token_path
-from torchtitan_diloco.net.port_file import write_port
-from torchtitan_diloco.observe.logs import log_to_stderr
-from torchtitan_diloco.observe.tape import read_script
-from torchtitan_diloco.process import LAUNCHER_PID, quick_imports
+from torchtitan_diloco.observe.milestone_command import SETTING, following
+from torchtitan_diloco.observe.publishers import HubPublisher
+from torchtitan_diloco.store.command_progress import forget_command
 from torchtitan_diloco.store.folder import HubPaths
-from torchtitan_diloco.user_command import require_program
+from torchtitan_diloco.store.hub_state import claim
+from torchtitan_diloco.store.tape import read_script
+from torchtitan_diloco.util.listening import is_loopback
+from torchtitan_diloco.util.log_repeats import without_repeats
+from torchtitan_diloco.util.logs import log_to_stderr
+from torchtitan_diloco.util.port_file import write_port
+from torchtitan_diloco.util.process import LAUNCHER_PID, quick_imports
+from torchtitan_diloco.util.user_command import require_program
+from torchtitan_diloco.workflows.run.command import RUN_ID
 
 
 @dataclass(kw_only=True, slots=True)
@@ -126,7 +126,7 @@ def require_receivers(config: RunConfig, unattended: bool) -> None:
 def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartbeat | None = None) -> None:
     with quick_imports():
         from torchtitan_diloco.hub.workers.process import WorkerEndpoint, WorkerServer
-        from torchtitan_diloco.net.auth_tokens import read_secret
+        from torchtitan_diloco.net.tokens import read_secret
 
     hub = config.hub
     if not hub.worker_secret:
@@ -162,14 +162,14 @@ def serve(
     with quick_imports():
         from torchtitan_diloco.hub.core.timeouts import Timeouts
         from torchtitan_diloco.hub.http.auth import Access
-        from torchtitan_diloco.hub.pings import Pings
         from torchtitan_diloco.hub.server import HubServer
-        from torchtitan_diloco.hub.spool_mirrors import Mirrors
+        from torchtitan_diloco.hub.spool_sites import Mirrors
         from torchtitan_diloco.hub.storage.policy import DiskPolicy
         from torchtitan_diloco.hub.storage.store import Fenced
         from torchtitan_diloco.hub.workers.process import PoolConfig
-        from torchtitan_diloco.net.auth_tokens import hub_digests
         from torchtitan_diloco.net.inbox import Inbox
+        from torchtitan_diloco.net.pings import Pings
+        from torchtitan_diloco.net.tokens import hub_digests
 
     host, _, port = config.hub.bind.rpartition(":")
     rules = Timeouts.of(config.hub, resume_together)

@@ -9,15 +9,16 @@ from typing import Annotated
 
 import tyro
 
-from torchtitan_diloco import assets, findings
+from torchtitan_diloco import assets
 from torchtitan_diloco.cli.arguments import Parser, shown, shown_as_output
 from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.starting import CLUSTER_RECIPE, build
-from torchtitan_diloco.starting.draft import Draft, already_exists
-from torchtitan_diloco.starting.inputs import Inputs
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.init import CLUSTER_RECIPE, build
+from torchtitan_diloco.workflows.init.draft import Draft, already_exists
+from torchtitan_diloco.workflows.init.inputs import Inputs
 
 RECIPES = Path(assets.__file__).parent / "configs"
 """Links to the files in train_configs/. The first line of each is a comment with the command that runs it."""

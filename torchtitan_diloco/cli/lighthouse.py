@@ -27,24 +27,24 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.timeouts import join_timeout_setting
+from torchtitan_diloco.config.validation.config_timeouts import join_timeout_setting
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.heartbeat import Heartbeat
 from torchtitan_diloco.hub.restarts import supervise
-from torchtitan_diloco.launcher.rendezvous import join_timeout_s, require_torchft
-from torchtitan_diloco.listening import bracketed, is_loopback
 from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
-from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.net.reachability import host_and_port, needs_hub
-from torchtitan_diloco.observe.logs import log_to_stderr
-from torchtitan_diloco.runtime import (
+from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.util.listening import bracketed, is_loopback
+from torchtitan_diloco.util.logs import log_to_stderr
+from torchtitan_diloco.util.port_file import write_port
+from torchtitan_diloco.util.runtime import (
     ThreadFailure,
     describe_failure,
     report_only,
     start_thread,
     watching_threads,
 )
-from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.workflows.run.rendezvous import join_timeout_s, require_torchft
 
 if TYPE_CHECKING:
     from torchft.coordination import LighthouseServer
@@ -210,7 +210,7 @@ def _supervise(options: LighthouseOptions, config: RunConfig, overrides: Sequenc
         return [*start, f"--bind={options.bind.rpartition(':')[0]}:{last_port}", "--unattended"]
 
     def on_failure(why: str) -> None:
-        from torchtitan_diloco.net.alert_push import AlertPush
+        from torchtitan_diloco.net.alerts import AlertPush
 
         push = AlertPush(config.alerts, config.job.name, None)
         push.add("hub_crashed", f"the Lighthouse is down, and its restart has failed ({why}); see its log")
@@ -247,7 +247,7 @@ def serve(
             write_port(options.port_file, port)
         heartbeat.port = int(port)
         if alerts is not None and alerts.ping_file:
-            from torchtitan_diloco.hub.pings import Pings
+            from torchtitan_diloco.net.pings import Pings
 
             start_thread("pings", asyncio.run, Pings(alerts).run(), on_failure=report_only)
         signal.sigwait(STOP)

@@ -15,7 +15,6 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from torchtitan_diloco import findings
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
 from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.folders import hub_folder
@@ -24,15 +23,16 @@ from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, i
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.observe.events import RESTARTED
-from torchtitan_diloco.planning.link import Link
-from torchtitan_diloco.planning.resources import has_hub
-from torchtitan_diloco.planning.scenario import build_scenario
-from torchtitan_diloco.preflight.hub_host import hub_host_rows
-from torchtitan_diloco.preflight.node import await_released_gpus, defect, is_first_node
-from torchtitan_diloco.preflight.rows import Row
-from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.slurm.nodes import note
+from torchtitan_diloco.slurm.sites.profiles import load_site
+from torchtitan_diloco.store.events import RESTARTED
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.check.preflight.hub_host import hub_host_rows
+from torchtitan_diloco.workflows.check.preflight.node import await_released_gpus, defect, is_first_node
+from torchtitan_diloco.workflows.check.preflight.rows import Row
+from torchtitan_diloco.workflows.plan.link import Link
+from torchtitan_diloco.workflows.plan.resources import has_hub
+from torchtitan_diloco.workflows.plan.scenario import build_scenario
 
 LIMIT_S, LEAST_S = 9.3, 5.0
 """Time limit from process start, which a slow file system delays, and minimum time for the checks."""

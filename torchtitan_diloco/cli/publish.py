@@ -4,18 +4,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
-from torchtitan_diloco.checkpoint.command_progress import Progress, progress_in
-from torchtitan_diloco.checkpoint.milestone_command import SETTING, Publisher, following
-from torchtitan_diloco.checkpoint.publishers import HubPublisher, IslandPublisher
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
 from torchtitan_diloco.config.folders import hub_folder, island_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
-from torchtitan_diloco.launcher.signals import stop_requests
-from torchtitan_diloco.net.rollbacks import ask_lighthouse
+from torchtitan_diloco.net.hub_commands import ask_lighthouse
+from torchtitan_diloco.observe.milestone_command import SETTING, Publisher, following
+from torchtitan_diloco.observe.publishers import HubPublisher, IslandPublisher
+from torchtitan_diloco.store.command_progress import Progress, progress_in
 from torchtitan_diloco.store.folder import MilestonesPaths
-from torchtitan_diloco.user_command import require_program
+from torchtitan_diloco.util.user_command import require_program
+from torchtitan_diloco.workflows.run.signals import stop_requests
 
 
 @dataclass(kw_only=True, slots=True)

@@ -11,8 +11,8 @@ import tyro
 from torchtitan_diloco.cli.arguments import Also, Parser, shown
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.rollback import LocalRollback
-from torchtitan_diloco.net.rollbacks import History, RemoteRollback, RollbackRequest
+from torchtitan_diloco.net.hub_commands import History, RemoteRollback, RollbackRequest
+from torchtitan_diloco.workflows.run.rollback import LocalRollback
 
 
 @dataclass(kw_only=True, slots=True)

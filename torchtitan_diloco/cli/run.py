@@ -15,11 +15,11 @@ from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import require_ranks
 from torchtitan_diloco.errors import EXIT_DONE, UserError
-from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
-from torchtitan_diloco.launcher.display import say
-from torchtitan_diloco.launcher.launch import Dependencies, Request, launch
-from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S
-from torchtitan_diloco.observe.tape import read_tape, recorded_islands
+from torchtitan_diloco.store.tape import read_tape, recorded_islands
+from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
+from torchtitan_diloco.workflows.run.display import say
+from torchtitan_diloco.workflows.run.launch import Dependencies, Request, launch
+from torchtitan_diloco.workflows.run.supervisor import DRAIN_LIMIT_S
 
 
 @dataclass(kw_only=True, slots=True)

@@ -25,19 +25,19 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
-from torchtitan_diloco.launcher.signals import interruptible
-from torchtitan_diloco.observe.events import write_json
-from torchtitan_diloco.planning.scenario import DEFAULT_SITE, sequences_per_pass
-from torchtitan_diloco.selftest.checks import CHECKS, Suite
-from torchtitan_diloco.selftest.fabric import FABRIC
-from torchtitan_diloco.selftest.job import LOG, script_of, wait_for_report
-from torchtitan_diloco.selftest.report import REPORT, run_check, versions
-from torchtitan_diloco.selftest.settings import SETTINGS, applies, own_settings
-from torchtitan_diloco.selftest.trial import CONFIG
-from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import script_paths
+from torchtitan_diloco.slurm.sites.profiles import load_site
+from torchtitan_diloco.store.events import write_json
+from torchtitan_diloco.workflows.plan.scenario import DEFAULT_SITE, sequences_per_pass
+from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, Suite
+from torchtitan_diloco.workflows.run.selftest.fabric import FABRIC
+from torchtitan_diloco.workflows.run.selftest.job import LOG, script_of, wait_for_report
+from torchtitan_diloco.workflows.run.selftest.report import REPORT, run_check, versions
+from torchtitan_diloco.workflows.run.selftest.settings import SETTINGS, applies, own_settings
+from torchtitan_diloco.workflows.run.selftest.trial import CONFIG
+from torchtitan_diloco.workflows.run.signals import interruptible
 
 WALLTIME = "00:30:00"
 ON_ONE_NODE = ",".join(name for name in CHECKS if name != FABRIC)

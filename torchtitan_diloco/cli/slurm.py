@@ -10,32 +10,32 @@ from typing import Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-from torchtitan_diloco.checkpoint.publishers import runs_at_island
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, shown
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config import dump
+from torchtitan_diloco.config.cooldown import with_cooldown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
 from torchtitan_diloco.observe.chain_record import record_chain
+from torchtitan_diloco.observe.publishers import runs_at_island
 from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
-from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
-from torchtitan_diloco.sites.network import kind_at
-from torchtitan_diloco.slurm import client, finding
+from torchtitan_diloco.slurm import client, queue
 from torchtitan_diloco.slurm.chain import Chain
 from torchtitan_diloco.slurm.gap_job import match_gap_job
 from torchtitan_diloco.slurm.job import GAP, Job
-from torchtitan_diloco.slurm.publish_trial import choose_publish_options
+from torchtitan_diloco.slurm.publishing import choose_publish_options
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
 from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice
 from torchtitan_diloco.slurm.script import script_of, script_paths
+from torchtitan_diloco.slurm.sites.profiles import Profile, load_site, site_here, site_names
+from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.slurm.stopping import stop_island
 from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths, RunPaths, island_name
+from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
 
 DRAIN = "USR2"
 """Signal that makes a batch script save, exit and block the island's later jobs."""
@@ -128,8 +128,8 @@ def main(argv: Sequence[str]) -> int:
 def submit(options: Submit, overrides: Sequence[str]) -> int:
     """Validate and submit an island's jobs, and return the exit code. Raises as `main` does."""
     # These import HTTP clients and NumPy, which would take most of the time of `slurm status`.
-    from torchtitan_diloco import findings
     from torchtitan_diloco.cli.preflight import island_of
+    from torchtitan_diloco.workflows.check import findings
 
     if options.chain < 1:
         raise UserError(f"--chain {options.chain}: give a number above 0")
@@ -268,7 +268,7 @@ def of_run(command: Status | Drain | Cancel) -> None:
     places = (here, Path("outputs") / command.run)
     folder = next((place for place in places if RunPaths(place).island_folders()), places[0])
     jobs = islands_of(folder, command.island)
-    submitted_in = finding.other_folders(here, given, command.island) if given.is_file() else []
+    submitted_in = queue.other_folders(here, given, command.island) if given.is_file() else []
     elsewhere = [each / here for each in submitted_in]
     if not jobs and len(elsewhere) == 1:
         folder = elsewhere.pop()
@@ -295,8 +295,8 @@ def of_run(command: Status | Drain | Cancel) -> None:
 
 def islands_of(run: Path, chosen: int | None) -> dict[int, list[client.Queued]]:
     """Return the jobs of each island that has a job or a folder, on the clusters of the ``chosen`` island or of all."""
-    jobs = finding.jobs_near(run, chosen)
-    return {island: [] for island in RunPaths(run).island_folders()} | finding.by_island(run, jobs)
+    jobs = queue.jobs_near(run, chosen)
+    return {island: [] for island in RunPaths(run).island_folders()} | queue.by_island(run, jobs)
 
 
 def of_island(

@@ -17,7 +17,7 @@ from torchtitan_diloco.store.folder import RunPaths
 
 if TYPE_CHECKING:
     from torchtitan_diloco.config.resolved import Resolved
-    from torchtitan_diloco.net.auth_tokens import TokenFile
+    from torchtitan_diloco.net.tokens import TokenFile
 
 
 @dataclass(kw_only=True, slots=True)
@@ -28,7 +28,7 @@ class SourceOptions:
     """PEM file of the certificate authority that signed the hub's certificate."""
 
     def token(self) -> "TokenFile":
-        from torchtitan_diloco.net.auth_tokens import TokenFile
+        from torchtitan_diloco.net.tokens import TokenFile
 
         return TokenFile(str(self.token_file or ""), "--token-file")
 
@@ -36,8 +36,8 @@ class SourceOptions:
         """Return the run's first address that accepts connections, and default to the hub folder's credentials."""
         from torchtitan_diloco.hub.setup.folder import CA_CERT
         from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
-        from torchtitan_diloco.net.auth_tokens import OPERATOR
         from torchtitan_diloco.net.reachability import why_unreachable
+        from torchtitan_diloco.net.tokens import OPERATOR
 
         folder, urls = RunHubFolder(run).path, run.config.transport.urls
         if not urls:

@@ -185,10 +185,10 @@ def serve(read: Callable[[], Run], options: Status) -> None:
     from torchtitan_diloco.hub.http.auth import Access
     from torchtitan_diloco.hub.http.challenge import challenge_route
     from torchtitan_diloco.hub.http.dashboard import dashboard_routes
-    from torchtitan_diloco.listening import bind, url_of
     from torchtitan_diloco.net.account_tokens import READ_ONLY, account_token
-    from torchtitan_diloco.net.auth_tokens import READER, account_digests
-    from torchtitan_diloco.net.http_server import http_server
+    from torchtitan_diloco.net.http.server import http_server
+    from torchtitan_diloco.net.tokens import READER, account_digests
+    from torchtitan_diloco.util.listening import bind, url_of
 
     host, _, port = options.bind.rpartition(":")
     host, setting = host.strip("[]"), f"--bind {options.bind}"

@@ -18,16 +18,17 @@ from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.shell_words import escape
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError, unwritable
-from torchtitan_diloco.launcher.display import say
-from torchtitan_diloco.launcher.folder import DataIdentity, RunFolder
-from torchtitan_diloco.launcher.launch import Dependencies, Request
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.observe.views.terminal import grids, warning_lines, wide_console
-from torchtitan_diloco.sweep.grid import SEED_KEYS, Arm, Point, expand, parse_axes, read_arms
-from torchtitan_diloco.sweep.results import Results
-from torchtitan_diloco.sweep.trials import (
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.units import first_names
+from torchtitan_diloco.workflows.run.display import say
+from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder
+from torchtitan_diloco.workflows.run.launch import Dependencies, Request
+from torchtitan_diloco.workflows.run.sweep.grid import SEED_KEYS, Arm, Point, expand, parse_axes, read_arms
+from torchtitan_diloco.workflows.run.sweep.results import Results
+from torchtitan_diloco.workflows.run.sweep.trials import (
     FINAL,
     RunNames,
     Trial,
@@ -36,7 +37,6 @@ from torchtitan_diloco.sweep.trials import (
     shared_state,
     train,
 )
-from torchtitan_diloco.units import first_names
 
 
 @dataclass(kw_only=True, slots=True)

@@ -12,7 +12,6 @@ import tyro
 from rich.console import Console
 from rich.text import Text
 
-from torchtitan_diloco import findings
 from torchtitan_diloco.cli import arguments
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import hub_folder, run_folder
@@ -22,15 +21,12 @@ from torchtitan_diloco.config.schema.fields import items, leaves
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULTS
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.findings.hub_defaults import with_defaults_of_hub
-from torchtitan_diloco.planning.batches import estimated_shares
-from torchtitan_diloco.planning.display import share_lines
-from torchtitan_diloco.planning.epochs import (
-    estimated_island_tokens,
-    source_lines,
-    source_uses,
-)
-from torchtitan_diloco.planning.model_size import known_shape, parameter_count
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
+from torchtitan_diloco.workflows.plan.batches import estimated_shares
+from torchtitan_diloco.workflows.plan.display import share_lines
+from torchtitan_diloco.workflows.plan.model_size import known_shape, parameter_count
+from torchtitan_diloco.workflows.plan.shares import estimated_island_tokens, source_lines, source_uses
 
 USAGE = "usage: torchtitan-diloco validate FILE... [--island N] [--all] [--section.key value ...]"
 
@@ -166,7 +162,7 @@ def _in_effect(config: RunConfig) -> RunConfig:
     """Apply the amendments of a run that has begun on this machine."""
     if not any(os.path.exists(path) for path in (run_folder(config), hub_folder(config))):
         return config
-    from torchtitan_diloco.findings.stored_run import config_in_effect  # slow: imports Arrow
+    from torchtitan_diloco.workflows.check.stored_run import config_in_effect  # slow: imports Arrow
 
     return config_in_effect(config)
 

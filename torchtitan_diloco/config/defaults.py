@@ -15,11 +15,11 @@ from torchtitan_diloco.config.schema.fields import declared, get, keys, put
 from torchtitan_diloco.config.schema.markers import Kept, PerIsland
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
-from torchtitan_diloco.config.timeouts import commits_among_peers
-from torchtitan_diloco.config.validation.merging import allows_adaptive
-from torchtitan_diloco.listening import is_loopback, port_of
+from torchtitan_diloco.config.validation.config_timeouts import commits_among_peers
+from torchtitan_diloco.config.validation.outer_step import allows_adaptive
 from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.listening import is_loopback, port_of
+from torchtitan_diloco.util.versions import V04
 
 SOURCES = "data.sources"
 BEGAN_UNWEIGHTED = f"{SOURCES}.began_unweighted"

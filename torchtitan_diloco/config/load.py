@@ -28,8 +28,8 @@ from torchtitan_diloco.config.parsing.options import (
 )
 from torchtitan_diloco.config.parsing.overrides import as_arguments, parse_overrides, take_config_file
 from torchtitan_diloco.config.parsing.reader import Reader
-from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
-from torchtitan_diloco.config.parsing.toml_lines import key_lines
+from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
+from torchtitan_diloco.config.parsing.toml_text import key_lines
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.resolved import Resolved, base_origin
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
@@ -38,9 +38,9 @@ from torchtitan_diloco.config.schema.run import BaseCalls, RunConfig
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError, Problems
-from torchtitan_diloco.config.validation.lighthouse import founder_notes
 from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
+from torchtitan_diloco.config.validation.timeouts import founder_notes
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.defaults import RunDefaults

@@ -13,8 +13,8 @@ from functools import cache
 from typing import Any
 
 from torchtitan_diloco.config import defaults
+from torchtitan_diloco.config.parsing import titan_02
 from torchtitan_diloco.config.parsing.expansion import PATHS
-from torchtitan_diloco.config.schema import legacy
 from torchtitan_diloco.config.schema.catalog import bases
 from torchtitan_diloco.config.schema.fields import (
     Kind,
@@ -336,9 +336,9 @@ def _bases() -> str:
 
 
 def _moved() -> str:
-    rows = [(f"`{old}`", f"`{moved.new}`") for old, moved in legacy.MOVED.items()]
-    where = " and ".join(f"`{key}`" for key in legacy.NAME_MODULES)
-    rows += [(f"module `{old}` in {where}", f"`{new}`") for old, new in legacy.RENAMED_MODULES.items()]
+    rows = [(f"`{old}`", f"`{moved.new}`") for old, moved in titan_02.MOVED.items()]
+    where = " and ".join(f"`{key}`" for key in titan_02.NAME_MODULES)
+    rows += [(f"module `{old}` in {where}", f"`{new}`") for old, new in titan_02.RENAMED_MODULES.items()]
     return "## Names that have changed\n\nTaken over, with a note.\n\n" + markdown_table(
         "Old", "Now", rows=iter(rows)
     )
@@ -346,11 +346,11 @@ def _moved() -> str:
 
 def _fault_tolerance() -> str:
     def rows() -> Iterator[tuple[str, ...]]:
-        for old, moved in legacy.FAULT_TOLERANCE_MOVED.items():
+        for old, moved in titan_02.FAULT_TOLERANCE_MOVED.items():
             only = f" ({' or '.join(map(json.dumps, moved.only))})" if moved.only else ""
             unit = f", divided by {moved.divisor}" if moved.divisor != 1 else ""
             yield f"`{old}`", f"`{moved.new}`{only}{unit}"
-        for old, (value, remedy) in legacy.FAULT_TOLERANCE_RETIRED.items():
+        for old, (value, remedy) in titan_02.FAULT_TOLERANCE_RETIRED.items():
             yield f"`{old}`", f"accepted as `{json.dumps(value)}`; otherwise refused: {remedy}"
 
     return _FAULT_TOLERANCE + "\n" + markdown_table("Key", "Becomes", rows=rows())
@@ -358,11 +358,11 @@ def _fault_tolerance() -> str:
 
 def _retired() -> str:
     def accepted(key: str) -> str:
-        if key in legacy.SAME_AS:
-            return f"the value of `{legacy.SAME_AS[key]}`"
-        return " or ".join(f"`{json.dumps(value)}`" for value in legacy.HARMLESS.get(key, ())) or "no value"
+        if key in titan_02.SAME_AS:
+            return f"the value of `{titan_02.SAME_AS[key]}`"
+        return " or ".join(f"`{json.dumps(value)}`" for value in titan_02.HARMLESS.get(key, ())) or "no value"
 
-    return _RETIRED + "\n" + _grouped({key: accepted(key) for key in legacy.RETIRED}, "Accepted")
+    return _RETIRED + "\n" + _grouped({key: accepted(key) for key in titan_02.RETIRED}, "Accepted")
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from torchtitan_diloco.store.hub_terms import stored_terms
 from torchtitan_diloco.store.migrations.defaults import defaults_of, resolved_choices
 
 if TYPE_CHECKING:
-    from torchtitan_diloco.checkpoint.model_record import ModelRecord
+    from torchtitan_diloco.store.model_record import ModelRecord
 
 _OF_WEIGHTS = ("model.flavor_version", "data.held_out_from", "data.sources.bos")
 """The defaults that say what the weights were trained as. A run that loads only weights inherits these."""
@@ -67,8 +67,8 @@ def resumed_record(config: RunConfig) -> "ModelRecord | None":
 
 def resumed_checkpoint(config: RunConfig) -> "tuple[Path, ModelRecord] | None":
     """Like `resumed_record`, with the checkpoint's folder."""
-    from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints
-    from torchtitan_diloco.checkpoint.model_record import ModelRecord
+    from torchtitan_diloco.store.commit_marker import complete_checkpoints
+    from torchtitan_diloco.store.model_record import ModelRecord
 
     if not config.checkpoint.enable:
         return None
@@ -99,9 +99,7 @@ def inherited_defaults(islands: Sequence[RunConfig]) -> RunDefaults | None:
 
 def at_site(config: RunConfig, folder: Path) -> Values:
     """Return the defaults in the newest checkpoint of an island's ``folder``, or else in those of the islands beside it."""
-    from torchtitan_diloco.checkpoint.commit_marker import (
-        complete_checkpoints,  # that package imports this one
-    )
+    from torchtitan_diloco.store.commit_marker import complete_checkpoints
 
     for island in _island_folders(folder):
         with suppress(*_UNREADABLE):
@@ -120,7 +118,7 @@ def _island_folders(own: Path) -> Iterator[Path]:
 
 def _in_folder(config: RunConfig, folder: Path) -> Values:
     """Return the defaults in a checkpoint or a milestone; none if it comes from no run, as a Hugging Face model."""
-    from torchtitan_diloco.checkpoint.model_record import ModelRecord
+    from torchtitan_diloco.store.model_record import ModelRecord
 
     with suppress(*_UNREADABLE):
         record = ModelRecord.read(folder, {}, "checkpoint.folder", tokenizer=False)

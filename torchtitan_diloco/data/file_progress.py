@@ -10,8 +10,8 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any, TypeVar
 
-from torchtitan_diloco.durable import Lines
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.util.files import Lines
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ import msgspec
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.missing_corpus import remedy
 from torchtitan_diloco.errors import Finding, UserError, os_reason
-from torchtitan_diloco.outer.schema import Natural
+from torchtitan_diloco.util.schema import Natural
 
 FORMAT_VERSION = 1
 FILE_NAME = "manifest.json"

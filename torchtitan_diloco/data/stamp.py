@@ -16,15 +16,15 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.data.atomic import exclusive
 from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.layout import layout_pieces, map_layout
 from torchtitan_diloco.data.manifest import FILE_NAME, Manifest, load_manifest, verify
 from torchtitan_diloco.data.mapping import reading
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError
-from torchtitan_diloco.paths import cache_folder
+from torchtitan_diloco.util.atomic import exclusive
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.paths import cache_folder
 
 logger = logging.getLogger(__name__)
 _FORMAT = 1

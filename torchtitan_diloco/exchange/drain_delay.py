@@ -6,7 +6,7 @@ without it. On resume it would be behind and lose the training since its last sl
 
 from collections.abc import Callable
 
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 TOGETHER_S = 2.0
 """Allowed skew between the islands' stop signals, in addition to the current inner step."""

@@ -15,8 +15,8 @@ import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.peer.effects import Abandon, Effect, Finished, Renew, Send, Stage, Transfer
-from torchtitan_diloco.exchange.peer.messages import Epoch, Message
+from torchtitan_diloco.exchange.peer.messages import Abandon, Effect, Finished, Renew, Send, Stage, Transfer
+from torchtitan_diloco.exchange.peer.peer_messages import Epoch, Message
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import (
@@ -30,12 +30,12 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
     register_transport,
 )
-from torchtitan_diloco.outer.bootstrap import awaited, may_bootstrap
-from torchtitan_diloco.outer.lineage import is_superseded, several_ends
+from torchtitan_diloco.outer.history.bootstrap import awaited, may_bootstrap
+from torchtitan_diloco.outer.history.lineage import is_superseded, several_ends
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, to_hold
-from torchtitan_diloco.runtime import threading
+from torchtitan_diloco.util.runtime import threading
 
 TICK_S = 1.0
 DETECT_S = 2.0  # from a crash to the others' new membership
@@ -397,7 +397,7 @@ class MemoryTransport(Transport):
         return self.several_ends() if reason == "done" else ""
 
     def several_ends(self) -> str:
-        """See ``outer.lineage.several_ends``."""
+        """See ``outer.history.lineage.several_ends``."""
         assert self.state is not None
         others = {node.me.island: node.state.describe() for node in self._others() if node.state is not None}
         return several_ends(self.me.island, self.state.describe(), others)

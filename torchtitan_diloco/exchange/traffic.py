@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.util.runtime import threading, time
 
 QUIET_S = 5.0  # shortest transfer pause that is reported
 

@@ -15,7 +15,7 @@ import torch
 from torchtitan_diloco.config.traits import TransportTraits, declare_transport
 from torchtitan_diloco.errors import RunEnded, UserError
 from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.outer.lineage import Fork
+from torchtitan_diloco.outer.history.lineage import Fork
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.pace import Pace
@@ -376,7 +376,7 @@ class Transport(ABC):
             reason: "done", "drain", "failure", or "rollback" if the island joins again at once.
 
         Returns:
-            A warning if the island is "done" and a peer holds a different lineage (``outer.lineage.several_ends``),
+            A warning if the island is "done" and a peer holds a different lineage (``outer.history.lineage.several_ends``),
             else "".
         """
 

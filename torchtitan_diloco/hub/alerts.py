@@ -7,7 +7,7 @@ from pathlib import Path
 
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.net.alert_push import AlertPush
+from torchtitan_diloco.net.alerts import AlertPush
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.alerts import Alert
 from torchtitan_diloco.store.folder import HubPaths

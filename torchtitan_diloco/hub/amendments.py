@@ -10,9 +10,9 @@ from torchtitan_diloco.hub.http.auth import OPERATORS, READERS
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.net.amendments import ROUTE, AmendRequest, Entry, Listing
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.http_body import body_of
+from torchtitan_diloco.net.http.body import body_of
 from torchtitan_diloco.net.validation import decoded
-from torchtitan_diloco.outer.amendment_requests import describe, new_request_id
+from torchtitan_diloco.outer.history.amendment_requests import describe, new_request_id
 
 logger = logging.getLogger(__name__)
 

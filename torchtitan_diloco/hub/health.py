@@ -11,16 +11,16 @@ from pathlib import Path
 from cryptography import x509
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.checkpoint.command_progress import failure_in
-from torchtitan_diloco.checkpoint.disk_space import little_space
-from torchtitan_diloco.checkpoint.milestone_command import ALERT
 from torchtitan_diloco.hub.backlog import Backlog
 from torchtitan_diloco.hub.core.run import REMEMBERED, HubRun
-from torchtitan_diloco.hub.spool_mirrors import failing_mirrors
+from torchtitan_diloco.hub.spool_sites import failing_mirrors
+from torchtitan_diloco.observe.milestone_command import ALERT
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
 from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
+from torchtitan_diloco.store.command_progress import failure_in
+from torchtitan_diloco.store.disk_space import little_space
 from torchtitan_diloco.store.folder import HubPaths
-from torchtitan_diloco.units import duration
+from torchtitan_diloco.util.units import duration
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 import psutil
 
 from torchtitan_diloco.hub.core.timeouts import ActiveClock
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 PIPE = "TORCHTITAN_DILOCO_SUPERVISOR_FD"
 """Environment variable with the descriptor of the pipe."""

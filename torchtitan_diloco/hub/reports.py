@@ -23,7 +23,7 @@ from torchtitan_diloco.hub.http.status import members_of, status_of
 from torchtitan_diloco.hub.watches import Watches, waiting_bytes
 from torchtitan_diloco.net import spool_files
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.http_body import body_of
+from torchtitan_diloco.net.http.body import body_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.reports import ROUTE, membership_report, report_folder
@@ -42,8 +42,8 @@ from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import ThreadFailure, describe_failure
-from torchtitan_diloco.units import duration
+from torchtitan_diloco.util.runtime import ThreadFailure, describe_failure
+from torchtitan_diloco.util.units import duration
 
 logger = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
 from torchtitan_diloco.hub.heartbeat import PIPE, SHOW_STACKS, HeartbeatMonitor
-from torchtitan_diloco.net.port_file import write_port
-from torchtitan_diloco.process import Child
 from torchtitan_diloco.store.folder import HubPaths
+from torchtitan_diloco.util.port_file import write_port
+from torchtitan_diloco.util.process import Child
 
 logger = logging.getLogger(__name__)
 
@@ -88,7 +88,7 @@ def supervise(
 
 def push_failure(config: RunConfig, why: str) -> None:
     """Raise the alert for a hub that cannot do so itself. The hub ends it once it is back."""
-    from torchtitan_diloco.net.alert_push import AlertPush
+    from torchtitan_diloco.net.alerts import AlertPush
 
     push = AlertPush(config.alerts, config.job.name, HubPaths(hub_folder(config)).alerts)
     push.add("hub_crashed", f"the hub is down, and its restart has failed ({why}); see its log")

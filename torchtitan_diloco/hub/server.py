@@ -17,8 +17,8 @@ from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.bodies import server_of
 from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.http.routes import Service
+from torchtitan_diloco.hub.operator_routes import Rollbacks
 from torchtitan_diloco.hub.reports import Reports
-from torchtitan_diloco.hub.rollbacks import Rollbacks
 from torchtitan_diloco.hub.spool import SpoolReader
 from torchtitan_diloco.hub.spool_folders import SpoolFolders, is_pattern
 from torchtitan_diloco.hub.storage.gossip_progress import GossipProgress
@@ -28,12 +28,12 @@ from torchtitan_diloco.hub.storage.store import FileStore, NoStore
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import RemoteTensorFiles, WorkerPool
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, start_pool
-from torchtitan_diloco.listening import bind, url_of
-from torchtitan_diloco.net.http_server import ListeningSocket
+from torchtitan_diloco.net.http.server import ListeningSocket
+from torchtitan_diloco.net.http.tls import check_certificate
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.net.tls import check_certificate
-from torchtitan_diloco.runtime import end_training, start_thread, watching_threads
 from torchtitan_diloco.store.folder import HubPaths
+from torchtitan_diloco.util.listening import bind, url_of
+from torchtitan_diloco.util.runtime import end_training, start_thread, watching_threads
 
 logger = logging.getLogger(__name__)
 

@@ -19,27 +19,27 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.outer import OptimizerStateConfig
-from torchtitan_diloco.durable import DIRECT_BYTES, write_whole
+from torchtitan_diloco.config.schema.semi_sync import OptimizerStateConfig
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.bodies import server_of
 from torchtitan_diloco.hub.http.routes import serve_chunk
 from torchtitan_diloco.hub.setup.certificates import issue, new_authority
-from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.chunks import CHUNK
-from torchtitan_diloco.net.http_body import take_chunk
-from torchtitan_diloco.net.http_client import CHECKSUM, DirectTransport, make_client
-from torchtitan_diloco.net.http_server import ListeningSocket
+from torchtitan_diloco.net.http.body import take_chunk
+from torchtitan_diloco.net.http.client import CHECKSUM, DirectTransport, make_client
+from torchtitan_diloco.net.http.server import ListeningSocket
+from torchtitan_diloco.net.http.tls import client_context
+from torchtitan_diloco.net.outer_factory import build_merger, build_optimizer
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.tls import client_context
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.kernels import buffer_pool, jit
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.moments import EXP_AVG_SQ
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer_factory import build_merger, build_optimizer
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.util.files import DIRECT_BYTES, write_whole
+from torchtitan_diloco.util.listening import bind, url_of
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 MERGES, MERGES_S = 6, 3.0
 """Most merges that are timed, and the time after which no further one starts."""

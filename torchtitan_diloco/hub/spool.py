@@ -24,7 +24,7 @@ from torchtitan_diloco.hub.http.auth import SPOOL
 from torchtitan_diloco.hub.http.routes import STATUS, Service
 from torchtitan_diloco.hub.spool_parts import Attachment, worker_at
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.http_client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
+from torchtitan_diloco.net.http.client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
 from torchtitan_diloco.net.hub_protocol import Behind, HubNote, Pending, Problem, Unknown, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import (
@@ -41,7 +41,7 @@ from torchtitan_diloco.net.spool_files import (
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

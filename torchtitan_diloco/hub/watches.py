@@ -10,7 +10,6 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import TRANSPORTS, TransportTraits
-from torchtitan_diloco.durations import UsualDuration
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
 from torchtitan_diloco.net.hub_messages import SlotRecord
@@ -20,6 +19,7 @@ from torchtitan_diloco.observe.summary.stored import Received
 from torchtitan_diloco.observe.summary.watch import DELAYS, LEAST_S, Activity, Facts, Watch, advance
 from torchtitan_diloco.observe.views.alerts import SPOOL_MERGE_S
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.util.durations import UsualDuration
 
 CYCLES = 3
 """Number of the latest sync intervals whose median is an island's usual one."""

@@ -16,7 +16,7 @@ from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.sharded import Extent, Handle, ShardedTensor
 from torchtitan_diloco.outer.state import OuterStep, OuterStepResult
-from torchtitan_diloco.runtime import in_background
+from torchtitan_diloco.util.runtime import in_background
 
 Gather = Callable[[], Concatenated]
 """Returns a captured fragment's flat values. Rank 0 calls it exactly once, at once or in a job."""

@@ -15,11 +15,11 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from torchtitan_diloco.address import interface_between_nodes
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
-from torchtitan_diloco.observe.events import write_json
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.store.events import write_json
+from torchtitan_diloco.util.network import interface_between_nodes
+from torchtitan_diloco.util.process import die_with_parent
 
 GPU_ELEMENTS = 1 << 27
 """About one layer of a large model, so that the bandwidth and not the latency decides the time."""

@@ -8,13 +8,13 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from torchtitan_diloco.checkpoint import commit_marker
-from torchtitan_diloco.checkpoint.outer import State
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
+from torchtitan_diloco.island.tensors import canonical_layout
+from torchtitan_diloco.store import commit_marker
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.titan.tensors import canonical_layout
+from torchtitan_diloco.store.outer_state import State
 
 MARK = "without_frozen"
 """Key in a checkpoint's outer.json if its outer state omits frozen parameters."""

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from torchtitan_diloco.island.lifecycle.rank_heartbeat import start_heartbeat
+from torchtitan_diloco.island.rank_heartbeat import start_heartbeat
 
 GATEWAY = 0
 """The first, and by default the only, gateway. It runs the protocol with other islands."""

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 
 from torchtitan_diloco.island.master_copies import MasterCopies, Place, find_masters
 from torchtitan_diloco.island.parameters import local_part
-from torchtitan_diloco.titan.tensors import model_parameters
+from torchtitan_diloco.island.tensors import model_parameters
 
 Build = Callable[[list[nn.Module]], Any]
 """Builds TorchTitan's container of optimizers for model parts."""

@@ -1,7 +1,7 @@
 """The island's parameters as whole, named float32 tensors: gathered to the gateway, scattered from it.
 
 Works for whatever layout the trainer chose (FSDP2, HSDP, TP, PP, together or alone, and one rank), because each rank
-merely states which box of which tensor it holds. Names are canonical (see `titan.tensors`), so that islands may differ in
+merely states which box of which tensor it holds. Names are canonical (see `island.tensors`), so that islands may differ in
 activation checkpointing, in parallelism and in their TorchTitan version.
 """
 
@@ -21,11 +21,11 @@ from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.routing import Route, Shards
 from torchtitan_diloco.island.sharding import Box, Layout, Report, UnsupportedLayout, box_of
 from torchtitan_diloco.island.staging import Staging
+from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout, modules_of_type
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat
 from torchtitan_diloco.outer.sharded import Extent
-from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout, modules_of_type
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:

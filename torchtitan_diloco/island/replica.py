@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.parameters import local_part
-from torchtitan_diloco.titan.tensors import model_parameters, model_tensors, modules_of_type
+from torchtitan_diloco.island.tensors import model_parameters, model_tensors, modules_of_type
 from torchtitan_diloco.titan.utils import init_optim_state
 
 Average = Callable[[torch.Tensor], None]

@@ -14,7 +14,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.identity import Identity, changed
-from torchtitan_diloco.outer.leases import ELASTIC, SETTING
+from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
 from torchtitan_diloco.store.folder import StepPaths
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 import torch
 
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.store.events import Trace
 
 T = TypeVar("T")
 

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from torchtitan_diloco.errors import WrongToken, os_reason
-from torchtitan_diloco.paths import config_folder
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.paths import config_folder
+from torchtitan_diloco.util.runtime import time
 
 FOLDER = "TORCHTITAN_DILOCO_TOKENS"
 """The environment variable that hands the tokens' folder to child processes, and into containers."""

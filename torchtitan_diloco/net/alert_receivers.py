@@ -15,12 +15,12 @@ import msgspec
 
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.errors import UserError, error_chain
-from torchtitan_diloco.net.auth_tokens import read_private
-from torchtitan_diloco.net.http_client import make_client
-from torchtitan_diloco.observe.logs import hush_clients
+from torchtitan_diloco.net.http.client import make_client
+from torchtitan_diloco.net.tokens import read_private
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.tables import printable
-from torchtitan_diloco.user_command import program_of, require_program, run_command
+from torchtitan_diloco.util.logs import hush_clients
+from torchtitan_diloco.util.user_command import program_of, require_program, run_command
 
 WEBHOOK, COMMAND = "alerts.webhook_file", "alerts.command"
 PING = "alerts.ping_file"

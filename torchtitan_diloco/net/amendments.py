@@ -9,7 +9,7 @@ import msgspec
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reports import RemoteRun
-from torchtitan_diloco.outer.amendments import AMENDABLE, LR_SCALE, TOKENS, WEIGHTS
+from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, TOKENS, WEIGHTS
 
 T = TypeVar("T")
 

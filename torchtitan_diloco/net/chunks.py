@@ -10,8 +10,8 @@ from functools import partial
 import xxhash
 
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.sharded import visit_bytes
+from torchtitan_diloco.tracebacks import drop_tracebacks
 
 CHUNK = 4 << 20  # payload bytes per request
 SMALLEST_CHUNK = 256 << 10

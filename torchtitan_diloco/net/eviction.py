@@ -1,7 +1,7 @@
 """The client of `torchtitan-diloco hub evict`."""
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.http_client import EPOCH
+from torchtitan_diloco.net.http.client import EPOCH
 from torchtitan_diloco.net.reports import RemoteRun
 
 

@@ -12,41 +12,19 @@ from msgspec import Meta, to_builtins
 from torchtitan_diloco import __version__
 from torchtitan_diloco.config.schema.fields import declared
 from torchtitan_diloco.config.schema.markers import OfRule
-from torchtitan_diloco.config.schema.outer import (
+from torchtitan_diloco.config.schema.ranges import OUTER_LR, Range
+from torchtitan_diloco.config.schema.semi_sync import (
     CodecConfig,
     MergeConfig,
     MergeGroup,
     OptimizerStateConfig,
     OuterConfig,
 )
-from torchtitan_diloco.config.schema.ranges import OUTER_LR, Range
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import OtherRelease
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.hub_protocol import Join
-from torchtitan_diloco.net.validation import described
-from torchtitan_diloco.outer import model_outputs
-from torchtitan_diloco.outer.amendments import TOKENS, differences, differing_values
-from torchtitan_diloco.outer.budget import Budget
-from torchtitan_diloco.outer.compared import UNFUSED_RDA, describe_differences
-from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.outer.first_sequence import FirstSequence
-from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, averaged_names
-from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in
-from torchtitan_diloco.outer.leases import ELASTIC, SETTING
-from torchtitan_diloco.outer.merge.merger import Merger
-from torchtitan_diloco.outer.moments import MomentSchedule
-from torchtitan_diloco.outer.optim.base import OuterOptimizer
-from torchtitan_diloco.outer.optim.sgd import OuterSGD
-from torchtitan_diloco.outer.outcome import SlotResult
-from torchtitan_diloco.outer.plugin_options import options_in
-from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Shape, installed, require_outer_optimizer
-from torchtitan_diloco.outer.schema import LARGEST, convert
-from torchtitan_diloco.outer.shares import Weight
-from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import FragmentState, OuterState
-from torchtitan_diloco.outer_factory import (
+from torchtitan_diloco.net.outer_factory import (
     build_codec,
     build_merger,
     build_moment_schedule,
@@ -56,7 +34,29 @@ from torchtitan_diloco.outer_factory import (
     merge_weight,
     with_lr_factors,
 )
+from torchtitan_diloco.net.validation import described
+from torchtitan_diloco.outer import model_outputs
+from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, averaged_names
+from torchtitan_diloco.outer.history.amendments import TOKENS, differences, differing_values
+from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in
+from torchtitan_diloco.outer.merge.merger import Merger
+from torchtitan_diloco.outer.moments import MomentSchedule
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.outcome import SlotResult
+from torchtitan_diloco.outer.plugin_options import options_in
+from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Shape, installed, require_outer_optimizer
+from torchtitan_diloco.outer.samples.first_sequence import FirstSequence
+from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
+from torchtitan_diloco.outer.shares import Weight
+from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.spec import UNFUSED_RDA, describe_differences
+from torchtitan_diloco.outer.state import FragmentState, OuterState
 from torchtitan_diloco.store.migrations.slot_record import migrate_slot_record
+from torchtitan_diloco.util.schema import LARGEST, convert
 
 RETRY_S = 1.0
 MOST_FRAGMENTS, MOST_VALUES = 10_000, 1 << 40

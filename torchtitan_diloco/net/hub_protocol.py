@@ -17,7 +17,7 @@ from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
 from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.receipts import Receipts
-from torchtitan_diloco.outer.schema import Natural, convert
+from torchtitan_diloco.util.schema import Natural, convert
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, lt=1e9)]
 Ranges = Sequence[tuple[int, int]]

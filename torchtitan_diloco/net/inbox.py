@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.schema import convert
+from torchtitan_diloco.util.schema import convert
 
 PHASES = ("joining", "ready", "training", "done", "left", "failed")
 OVERHEAD = 1024  # bytes charged per message, so that the quota also limits empty ones

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import httpx
 
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import os_reason
-from torchtitan_diloco.net.http_client import direct_client
-from torchtitan_diloco.net.run_marks import TIMEOUT_S, parse, spell
+from torchtitan_diloco.net.http.client import direct_client
+from torchtitan_diloco.net.marks import TIMEOUT_S, parse, spell
 from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ Marks are given oldest first, as ``run_marks.parse`` returns them.
 from collections.abc import Sequence
 from typing import Any
 
-from torchtitan_diloco.net.run_marks import Mark
-from torchtitan_diloco.observe.rollback_requests import News
+from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.outer.budget import Budgets
-from torchtitan_diloco.outer.rollback import Rollback, is_undone, since, united, unpack
+from torchtitan_diloco.outer.history.rollback import Rollback, is_undone, since, united, unpack
+from torchtitan_diloco.store.rollback_requests import News
 
 
 def marks_of_run(marks: Sequence[Mark], began: int) -> list[Mark]:

@@ -13,15 +13,15 @@ from torchtitan_diloco.net.mark_queries import (
     latest_marks,
     requests_at,
 )
-from torchtitan_diloco.net.run_marks import Mark
-from torchtitan_diloco.observe.events import NO_DATA
+from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.observe.summary.island_log import LEASE_S
 from torchtitan_diloco.observe.summary.model import IslandReport, Summary
 from torchtitan_diloco.observe.views.tables import Column, count
-from torchtitan_diloco.outer.amendment_requests import describe
-from torchtitan_diloco.outer.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.budget import Budget
-from torchtitan_diloco.outer.settings_in_effect import settings_in_effect, with_pending, without_overruled
+from torchtitan_diloco.outer.history.amendment_requests import describe
+from torchtitan_diloco.outer.history.amendments import TOKENS, Amendment
+from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_pending, without_overruled
+from torchtitan_diloco.store.events import NO_DATA
 
 MARK_DELAY_S = 7200.0
 """The silence that marks alone cannot tell from training, because an island marks only after a merge."""

@@ -11,8 +11,8 @@ from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import Finding, Unanswered, UserError, os_reason
-from torchtitan_diloco.process import LAUNCHER_PID
 from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.util.process import LAUNCHER_PID
 
 WAIT_S = 30.0
 """How long an island waits for a Lighthouse that was started with it, or is being started again."""

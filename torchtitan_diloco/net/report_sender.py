@@ -15,8 +15,7 @@ import msgspec
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.auth_tokens import TokenFile
-from torchtitan_diloco.net.http_client import (
+from torchtitan_diloco.net.http.client import (
     EPOCH,
     INCARNATION,
     ISLAND,
@@ -26,17 +25,18 @@ from torchtitan_diloco.net.http_client import (
     make_client,
     route_to,
 )
-from torchtitan_diloco.net.hub_auth import HubAuth
+from torchtitan_diloco.net.http.hub_auth import HubAuth
+from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.net.reports import ROUTE, report_folder
 from torchtitan_diloco.net.spool_files import NOTE, Outbox
-from torchtitan_diloco.net.tls import client_context
-from torchtitan_diloco.net.tracebacks import drop_tracebacks
+from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.observe.summary.builder import TEXT_LIMIT
 from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.summary.model import IslandReport
 from torchtitan_diloco.observe.wandb_run import RUN_ID
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.tracebacks import drop_tracebacks
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 

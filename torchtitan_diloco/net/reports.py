@@ -10,14 +10,14 @@ import httpx
 import msgspec
 
 from torchtitan_diloco.errors import OtherRelease, UserError
-from torchtitan_diloco.net import hub_auth
 from torchtitan_diloco.net.account_tokens import how_to_copy
-from torchtitan_diloco.net.auth_tokens import TokenFile
-from torchtitan_diloco.net.http_client import EPOCH, make_client, route_to
-from torchtitan_diloco.net.hub_auth import HubAuth
+from torchtitan_diloco.net.http import hub_auth
+from torchtitan_diloco.net.http.client import EPOCH, make_client, route_to
+from torchtitan_diloco.net.http.hub_auth import HubAuth
+from torchtitan_diloco.net.http.tls import client_context, distrust
 from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
 from torchtitan_diloco.net.spool_files import folders
-from torchtitan_diloco.net.tls import client_context, distrust
+from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.observe.summary.model import IslandReport, Run, Summary, Totals
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from typing import Self
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError, WrongToken
 from torchtitan_diloco.net.account_tokens import how_to_copy
-from torchtitan_diloco.net.auth_tokens import TokenFile, proof_of
+from torchtitan_diloco.net.tokens import TokenFile, proof_of
 from torchtitan_diloco.outer.quorum import Member
 
 _PEER = "a site of the run"

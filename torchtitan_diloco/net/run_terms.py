@@ -6,11 +6,11 @@ import httpx
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.auth_tokens import TokenFile
-from torchtitan_diloco.net.http_client import EPOCH, ISLAND, RUN, as_header, make_client, route_to
-from torchtitan_diloco.net.hub_auth import HubAuth
+from torchtitan_diloco.net.http.client import EPOCH, ISLAND, RUN, as_header, make_client, route_to
+from torchtitan_diloco.net.http.hub_auth import HubAuth
+from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
-from torchtitan_diloco.net.tls import client_context
+from torchtitan_diloco.net.tokens import TokenFile
 
 ROUTE = "/terms"
 TIMEOUT_S = 5.0

@@ -28,10 +28,10 @@ from urllib.parse import quote
 
 from msgspec import Meta, Struct
 
-from torchtitan_diloco.durable import write_whole
-from torchtitan_diloco.net.auth_tokens import proof_of
+from torchtitan_diloco.net.tokens import proof_of
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.schema import convert
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.schema import convert
 
 logger = logging.getLogger(__name__)
 

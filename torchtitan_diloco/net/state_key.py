@@ -6,7 +6,7 @@ from typing import Any
 
 import xxhash
 
-from torchtitan_diloco.outer.rollback import generation_of, standing
+from torchtitan_diloco.outer.history.rollback import generation_of, standing
 from torchtitan_diloco.outer.state import OuterState
 
 

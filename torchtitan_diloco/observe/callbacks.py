@@ -19,8 +19,8 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.observe.reading import Event, EventTail
-from torchtitan_diloco.process import Child, die_with_parent
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.process import Child, die_with_parent
 
 logger = logging.getLogger(__name__)
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import msgspec
 
 from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S, AlertsConfig
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.observe.reading import latest_event
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.files import write_whole
 
 
 class ChainRecord(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.util.process import die_with_parent
 
 FOLDER = "TORCHTITAN_DILOCO_HEARTBEATS"
 """Environment variable with the monitor's folder. Each file is named after a pid and holds its timeout in seconds."""

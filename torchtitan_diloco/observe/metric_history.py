@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.durable import Lines, write_whole
+from torchtitan_diloco.util.files import Lines, write_whole
 
 POINTS = 2000
 """Limit on the points that are copied per curve, because the island waits meanwhile."""

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
-from torchtitan_diloco.observe.events import describe_wait
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.builder import SURVIVABLE, SummaryBuilder
+from torchtitan_diloco.store.events import describe_wait
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 Event = dict[str, Any]

@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.store.folder import IslandPaths, island_name
+from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 

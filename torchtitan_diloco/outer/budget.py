@@ -8,7 +8,7 @@ the budget cancels it.
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from torchtitan_diloco.outer.amendments import LAST_STEP, TOKENS, Amendment, Changes
+from torchtitan_diloco.outer.history.amendments import LAST_STEP, TOKENS, Amendment, Changes
 
 _CONFIGURED, _END = "budget-", "end-"  # prefixes of ids; within a slot, the end sorts after every request
 

@@ -5,13 +5,13 @@ from typing import Annotated, Any, NotRequired, TypedDict
 
 from msgspec import Meta
 
-from torchtitan_diloco.outer import rollback
-from torchtitan_diloco.outer.amendments import Amendment, in_order
-from torchtitan_diloco.outer.leases import Leases
+from torchtitan_diloco.outer.history import rollback
+from torchtitan_diloco.outer.history.amendments import Amendment, in_order
+from torchtitan_diloco.outer.history.origin import origin_of, takeovers_of
 from torchtitan_diloco.outer.moments import MOMENTS
 from torchtitan_diloco.outer.optim.registry import is_state_name
-from torchtitan_diloco.outer.origin import origin_of, takeovers_of
-from torchtitan_diloco.outer.schema import Natural, convert
+from torchtitan_diloco.outer.samples.leases import Leases
+from torchtitan_diloco.util.schema import Natural, convert
 
 FORMAT = 3
 

@@ -12,7 +12,7 @@ MIN_TOLERANCE = 0.01
 
 
 class ModelOutputs(TypedDict):
-    """The result of ``titan.model_outputs.measure``."""
+    """The result of ``titan.model.outputs.measure``."""
 
     inputs: str
     """A digest of all that determines the weights and the tokens. Outputs of other inputs are not compared."""

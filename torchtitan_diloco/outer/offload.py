@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 

@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from torchtitan_diloco.outer.amendments import Changes
-from torchtitan_diloco.outer.leases import Request
+from torchtitan_diloco.outer.history.amendments import Changes
 from torchtitan_diloco.outer.outliers import describe_outliers
+from torchtitan_diloco.outer.samples.leases import Request
 
 
 class Failure(Enum):

@@ -12,7 +12,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta
 
-from torchtitan_diloco.outer.schema import Natural
+from torchtitan_diloco.util.schema import Natural
 
 Mode = Literal["reject", "warn", "off"]
 Norm = Annotated[float, Meta(ge=0, le=1e100)]

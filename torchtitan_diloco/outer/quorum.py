@@ -4,12 +4,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from torchtitan_diloco.outer.amendments import Changes, check
-from torchtitan_diloco.outer.data_assignment import expand, split
-from torchtitan_diloco.outer.leases import Leases, Request, check_request
-from torchtitan_diloco.outer.lineage import Head, heads_conflict
+from torchtitan_diloco.outer.history.amendments import Changes, check
+from torchtitan_diloco.outer.history.lineage import Head, heads_conflict
 from torchtitan_diloco.outer.outliers import DeltaReport, describe_outliers, find_outliers
-from torchtitan_diloco.outer.schema import Natural, convert
+from torchtitan_diloco.outer.samples.assignment import expand, split
+from torchtitan_diloco.outer.samples.leases import Leases, Request, check_request
+from torchtitan_diloco.util.schema import Natural, convert
 
 
 @dataclass(frozen=True, slots=True, order=True)

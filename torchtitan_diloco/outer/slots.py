@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from torchtitan_diloco.outer.amendments import SYNC_EVERY, Amendment, history
 from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.outer.history.amendments import SYNC_EVERY, Amendment, history
 
 ENDLESS = 1 << 40
 """The steps of a run whose token budget is not spent yet."""

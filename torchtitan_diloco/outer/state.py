@@ -10,11 +10,8 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.outer import rollback
-from torchtitan_diloco.outer.amendments import Amendment, Changes, adopt, in_order
 from torchtitan_diloco.outer.budget import AgreedBudget, ending, highest_budget, is_spent, merged_tokens
 from torchtitan_diloco.outer.buffers import is_averaged, split_at
-from torchtitan_diloco.outer.data_assignment import Holds, split
 from torchtitan_diloco.outer.description import (
     FORMAT,
     FragmentDescription,
@@ -27,10 +24,9 @@ from torchtitan_diloco.outer.description import (
 )
 from torchtitan_diloco.outer.digest import Checksum, digest, is_finite, link
 from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.threads import Turns, spread
-from torchtitan_diloco.outer.leases import Leases, Request
-from torchtitan_diloco.outer.lineage import (
+from torchtitan_diloco.outer.history import rollback
+from torchtitan_diloco.outer.history.amendments import Amendment, Changes, adopt, in_order
+from torchtitan_diloco.outer.history.lineage import (
     Head,
     extend,
     has_more,
@@ -39,15 +35,7 @@ from torchtitan_diloco.outer.lineage import (
     takes_precedence,
     turn_of,
 )
-from torchtitan_diloco.outer.merge.consensus import ConsensusSums
-from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.moments import MOMENTS
-from torchtitan_diloco.outer.norms import StepNorms
-from torchtitan_diloco.outer.offload import offload
-from torchtitan_diloco.outer.optim.average import Average
-from torchtitan_diloco.outer.optim.base import OuterOptimizer
-from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
-from torchtitan_diloco.outer.origin import (
+from torchtitan_diloco.outer.history.origin import (
     Origin,
     Takeover,
     describe_origin,
@@ -56,8 +44,20 @@ from torchtitan_diloco.outer.origin import (
     weights_digest,
     with_origin_of,
 )
+from torchtitan_diloco.outer.history.rollback import Rollback, combined_lineage, generation_of, rollbacks_of
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.kernels.threads import Turns, spread
+from torchtitan_diloco.outer.merge.consensus import ConsensusSums
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
+from torchtitan_diloco.outer.moments import MOMENTS
+from torchtitan_diloco.outer.norms import StepNorms
+from torchtitan_diloco.outer.offload import offload
+from torchtitan_diloco.outer.optim.average import Average
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
 from torchtitan_diloco.outer.registry import PluginError
-from torchtitan_diloco.outer.rollback import Rollback, combined_lineage, generation_of, rollbacks_of
+from torchtitan_diloco.outer.samples.assignment import Holds, split
+from torchtitan_diloco.outer.samples.leases import Leases, Request
 from torchtitan_diloco.outer.slots import SlotClock
 
 
@@ -68,7 +68,7 @@ class FragmentState:
     Attributes:
         lineage: Hash chain over the committed slots, starting from "" or the value set by ``OuterState.begin``.
         tokens: Tokens committed so far.
-        trail: Recent lineage hashes (see ``outer.lineage``).
+        trail: Recent lineage hashes (see ``outer.history.lineage``).
         amendments: Amendments adopted by this fragment's slots.
         extra: Further tensors of the anchor's size, by name: the optimizer's other state and the averaged inner moments.
         consensus, norms: Measured by the last slot. They are neither stored nor healed.
@@ -195,7 +195,7 @@ class OuterState:
         clock: The run's slot clock, which dates the end of a run with a token budget.
         rollbacks: The run's rollbacks, oldest first.
         leases: With elastic data, the table as of that slot. ``positions`` then lacks the sources in the table.
-        origin, takeovers: See ``outer.origin``.
+        origin, takeovers: See ``outer.history.origin``.
     """
 
     fragments: Sequence[Fragment]

@@ -19,14 +19,14 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.fragments import Fragment
+from torchtitan_diloco.outer.history.amendments import Amendment
+from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.registry import METHOD, Registry
-from torchtitan_diloco.outer.rollback import Rollback
-from torchtitan_diloco.semi_sync.counted_batches import CountedBatches
-from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
+from torchtitan_diloco.semi_sync.data.assignment import SampleFeed
+from torchtitan_diloco.semi_sync.data.counted import CountedBatches
+from torchtitan_diloco.store.events import Trace
 
 
 class Losses(Protocol):

@@ -5,14 +5,19 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import (
+    CodecConfig,
+    MergeConfig,
+    OptimizerStateConfig,
+    OuterConfig,
+)
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.outer_factory import build_codec, build_merger
 from torchtitan_diloco.outer.codec import ErrorFeedback, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Values, whole
 from torchtitan_diloco.outer.kernels.jit import want_outer_step, warm_up
-from torchtitan_diloco.outer_factory import build_codec, build_merger
 
 
 def compile_kernels(sizes: Sequence[int]) -> None:

@@ -13,9 +13,9 @@ from torchtitan_diloco.island.resume_rules import LoopLayout
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.fragments import averaged_names, fingerprint
-from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of
-from torchtitan_diloco.semi_sync.budget import MergedTokens
-from torchtitan_diloco.semi_sync.entry_gateway import EntryGateway
+from torchtitan_diloco.outer.history.rollback import generation_of, rollbacks_of
+from torchtitan_diloco.semi_sync.data.budget import MergedTokens
+from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.session import Session

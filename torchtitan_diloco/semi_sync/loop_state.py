@@ -8,36 +8,36 @@ from safetensors.torch import save_file
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.routing import Shards
-from torchtitan_diloco.observe.requests import asked
-from torchtitan_diloco.observe.tokens import Cause
-from torchtitan_diloco.outer.amendments import AMENDABLE, LR_SCALE, Amendment
+from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
+from torchtitan_diloco.observe.figures import Cause
 from torchtitan_diloco.outer.budget import Budget, merged_tokens
-from torchtitan_diloco.outer.leases import ELASTIC, SETTING
+from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, Amendment
+from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_pending
+from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
-from torchtitan_diloco.outer.rollback import Rollback
-from torchtitan_diloco.outer.settings_in_effect import settings_in_effect, with_pending
+from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock, own_steps
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.budget import BudgetTracker, MergedTokens
 from torchtitan_diloco.semi_sync.compression import Compressor
-from torchtitan_diloco.semi_sync.counted_data import CountedData
 from torchtitan_diloco.semi_sync.counters import FailureLimit, WorkCounters
-from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
+from torchtitan_diloco.semi_sync.data.assignment import DataAssignment
+from torchtitan_diloco.semi_sync.data.budget import BudgetTracker, MergedTokens
+from torchtitan_diloco.semi_sync.data.counted_data import CountedData
+from torchtitan_diloco.semi_sync.data.leased import DUPLICATE, LeasedData
+from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
+from torchtitan_diloco.semi_sync.entry.healing import CatchUp
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.gateways.build import build_gateways
-from torchtitan_diloco.semi_sync.healing import CatchUp
-from torchtitan_diloco.semi_sync.leased_data import DUPLICATE, LeasedData
+from torchtitan_diloco.semi_sync.guard.loss import LossGuard
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
-from torchtitan_diloco.semi_sync.loss_guard import LossGuard
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.semi_sync.sent_snapshots import SentSnapshots
 from torchtitan_diloco.semi_sync.session import Session
-from torchtitan_diloco.semi_sync.token_account import TokenAccount
+from torchtitan_diloco.store.amendment_requests import asked
 
 
 class LoopState:

@@ -3,12 +3,12 @@
 from collections.abc import Collection, Iterable, Sequence
 
 from torchtitan_diloco.island.data_path import DataPath, Gather
-from torchtitan_diloco.island.moments import IslandMoment, prepare_state, require_adam
+from torchtitan_diloco.net.outer_factory import build_moment_schedule
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.moments import EXP_AVG_SQ
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer_factory import build_moment_schedule
 from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.moments import IslandMoment, prepare_state, require_adam
 
 
 class MomentSync:

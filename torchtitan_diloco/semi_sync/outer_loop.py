@@ -16,15 +16,15 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.outer.fragments import Fragment
+from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import SemiSync
-from torchtitan_diloco.semi_sync.budget import tokens_before
-from torchtitan_diloco.semi_sync.corrections import Corrections
-from torchtitan_diloco.semi_sync.entry import Entry
-from torchtitan_diloco.semi_sync.entry_plan import Situation
+from torchtitan_diloco.semi_sync.data.budget import tokens_before
+from torchtitan_diloco.semi_sync.entry.plan import Situation
+from torchtitan_diloco.semi_sync.entry.ranks import Entry
+from torchtitan_diloco.semi_sync.guard.corrections import Corrections
 from torchtitan_diloco.semi_sync.loop_checkpoint import describe_loop, restore_loop
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 

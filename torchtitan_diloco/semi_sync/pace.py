@@ -9,11 +9,11 @@ from collections import deque
 
 import torch
 
-from torchtitan_diloco.durations import usual_s
 from torchtitan_diloco.outer.pace import IDLE_STRIDES, LATE_STEPS, stride
-from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.session import Session
+from torchtitan_diloco.util.durations import usual_s
+from torchtitan_diloco.util.runtime import time
 
 TIMED_STEPS = 3
 """The step time is the median of this many, so that one slow step does not change it."""

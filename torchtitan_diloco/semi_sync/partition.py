@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.outer_factory import build_rules
 from torchtitan_diloco.outer.fragments import (
     Fragment,
     TensorSpec,
@@ -13,7 +14,6 @@ from torchtitan_diloco.outer.fragments import (
     whole_model,
 )
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
-from torchtitan_diloco.outer_factory import build_rules
 
 
 def partition(

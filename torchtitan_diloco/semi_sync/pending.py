@@ -9,9 +9,9 @@ import torch
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.data_path import completed
 from torchtitan_diloco.island.routing import Shards
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.state import FragmentState
+from torchtitan_diloco.store.events import Trace
 
 logger = logging.getLogger(__name__)
 

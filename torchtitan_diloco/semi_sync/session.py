@@ -10,9 +10,8 @@ from typing import Any, TypeVar
 
 import torch
 
-from torchtitan_diloco.checkpoint.lost_histories import record_loss
 from torchtitan_diloco.errors import Absent, Resumable, RunEnded, unwritable
-from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
+from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import (
     EndedWithoutHistory,
@@ -22,31 +21,32 @@ from torchtitan_diloco.exchange.transport import (
     Transport,
     Waiting,
 )
-from torchtitan_diloco.observe.events import NOT_JOINED
 from torchtitan_diloco.observe.reading import NEVER_MERGED
-from torchtitan_diloco.observe.requests import ask_again
 from torchtitan_diloco.observe.summary.folder import IslandLog
-from torchtitan_diloco.observe.tape import has_fused_rda
 from torchtitan_diloco.outer.budget import budgets_of
-from torchtitan_diloco.outer.compared import FINGERPRINT, UNFUSED_RDA
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
-from torchtitan_diloco.outer.lineage import Fork, fork_between
+from torchtitan_diloco.outer.history.in_effect import requests_of
+from torchtitan_diloco.outer.history.lineage import Fork, fork_between
 from torchtitan_diloco.outer.quorum import Header
-from torchtitan_diloco.outer.settings_in_effect import requests_of
 from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.spec import FINGERPRINT, UNFUSED_RDA
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import futures, in_background, time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.counters import WorkCounters
-from torchtitan_diloco.semi_sync.forks import Saved, join_preserving_fork
-from torchtitan_diloco.semi_sync.guard import DeltaGuard
-from torchtitan_diloco.semi_sync.healing import StateChange, find_change
-from torchtitan_diloco.semi_sync.merge_watch import MergeWatch
+from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
+from torchtitan_diloco.semi_sync.entry.healing import StateChange, find_change
+from torchtitan_diloco.semi_sync.entry.histories import Saved, join_preserving_fork
+from torchtitan_diloco.semi_sync.entry.rollback import RollbackRequests
+from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard
+from torchtitan_diloco.semi_sync.guard.merge_watch import MergeWatch
 from torchtitan_diloco.semi_sync.pending import PendingSync
-from torchtitan_diloco.semi_sync.rollback import RollbackRequests
-from torchtitan_diloco.semi_sync.token_account import TokenAccount
+from torchtitan_diloco.store.amendment_requests import ask_again
+from torchtitan_diloco.store.events import NOT_JOINED
+from torchtitan_diloco.store.lost_histories import record_loss
+from torchtitan_diloco.store.tape import has_fused_rda
+from torchtitan_diloco.util.runtime import futures, in_background, time
 
 logger = logging.getLogger(__name__)
 

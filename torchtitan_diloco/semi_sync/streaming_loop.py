@@ -3,19 +3,19 @@
 from dataclasses import replace
 
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.observe.tokens import Cause
-from torchtitan_diloco.runtime import time
-from torchtitan_diloco.semi_sync.corrections import Corrections
-from torchtitan_diloco.semi_sync.entry import Entry
-from torchtitan_diloco.semi_sync.entry_plan import Situation
+from torchtitan_diloco.observe.figures import Cause
+from torchtitan_diloco.semi_sync.entry.plan import Situation
+from torchtitan_diloco.semi_sync.entry.ranks import Entry
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
+from torchtitan_diloco.semi_sync.guard.corrections import Corrections
+from torchtitan_diloco.semi_sync.guard.loss import Verdict
 from torchtitan_diloco.semi_sync.loop_state import LoopState
-from torchtitan_diloco.semi_sync.loss_guard import Verdict
 from torchtitan_diloco.semi_sync.pace import PaceKeeper
 from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync
 from torchtitan_diloco.semi_sync.session import POLL_S, Session
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.streaming_gateway import StreamingGateway
+from torchtitan_diloco.util.runtime import time
 
 
 class StreamingLoop:

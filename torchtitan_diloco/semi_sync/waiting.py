@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

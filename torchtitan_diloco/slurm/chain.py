@@ -14,8 +14,8 @@ from torchtitan_diloco.net.account_tokens import account_token
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.slurm import client, trial
 from torchtitan_diloco.slurm.client import Queued
-from torchtitan_diloco.slurm.finding import by_island, jobs_near, note_clusters, other_folders
 from torchtitan_diloco.slurm.job import GAP, Job
+from torchtitan_diloco.slurm.queue import by_island, jobs_near, note_clusters, other_folders
 from torchtitan_diloco.slurm.queued_scripts import (
     COMMAND_LINE,
     DRAIN_REASON,

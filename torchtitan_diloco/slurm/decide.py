@@ -14,14 +14,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.publishers import HANDS_OVER, runs_at_island
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config, load_legible, take_config_file
 from torchtitan_diloco.config.parsing.expansion import island_paths, require_expanded
 from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
-from torchtitan_diloco.observe.events import INCARNATION
+from torchtitan_diloco.observe.publishers import HANDS_OVER, runs_at_island
 from torchtitan_diloco.slurm.restarts import batch_effect, min_nodes_problem, node_counts, start_up_limit_s
 from torchtitan_diloco.slurm.supervisor import CRASHED, Command, Facts, JobState, Supervisor
+from torchtitan_diloco.store.events import INCARNATION
 
 BEGIN, END = "<diloco-commands>", "</diloco-commands>"
 """Lines around the commands, because a container may print a banner."""

@@ -10,8 +10,8 @@ from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
-from torchtitan_diloco.slurm.finding import jobs_near
 from torchtitan_diloco.slurm.job import GAP, Job
+from torchtitan_diloco.slurm.queue import jobs_near
 from torchtitan_diloco.slurm.queued_scripts import spares_successors
 from torchtitan_diloco.store.folder import JobFile, LogPaths
 

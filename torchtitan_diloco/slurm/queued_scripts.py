@@ -16,9 +16,9 @@ from torchtitan_diloco.config.parsing.overrides import parse_overrides
 from torchtitan_diloco.config.parsing.toml_changes import changed_keys, dotted, written_values
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import keys
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.store.folder import JobFile, LogPaths
+from torchtitan_diloco.util.files import write_whole
 
 TAKE_NEWER = (
     "# After an edit, `slurm submit` leaves a newer script here, so that this job keeps its place in the queue.",

@@ -5,7 +5,7 @@ import os
 from dataclasses import dataclass
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.timeouts import stuck_limit_s
+from torchtitan_diloco.config.validation.config_timeouts import stuck_limit_s
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
 from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.reading.checks import unverified_corpora

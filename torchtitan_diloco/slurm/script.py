@@ -10,7 +10,6 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, as_written
 from torchtitan_diloco.config.parsing.shell_words import double_quoted, required_variables
-from torchtitan_diloco.config.parsing.times import seconds
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.containers import (
@@ -25,6 +24,7 @@ from torchtitan_diloco.slurm.containers import (
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.nodes import folder_of, left_out
 from torchtitan_diloco.slurm.queued_scripts import TAKE_NEWER
+from torchtitan_diloco.util.times import seconds
 
 TEMPLATE = Path(assets.__file__).parent / "slurm" / "island.sbatch"
 """Link to ``slurm/island.sbatch``, so that the installed package includes the script."""

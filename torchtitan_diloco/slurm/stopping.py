@@ -7,7 +7,7 @@ from pathlib import Path
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
-from torchtitan_diloco.slurm.finding import by_island, jobs_near
+from torchtitan_diloco.slurm.queue import by_island, jobs_near
 
 POLL_S = 5
 MOST_POLLS = 18

@@ -11,19 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.command_progress import Progress as CommandProgress
-from torchtitan_diloco.checkpoint.command_progress import progress_in
-from torchtitan_diloco.checkpoint.milestone_command import Publisher
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
-from torchtitan_diloco.observe.events import (
-    ALL_REJECTED,
-    AWAITS_CORRECTION,
-    FEWER_NODES,
-    INCARNATION,
-    NO_DATA,
-    RESTARTED,
-    Trace,
-)
+from torchtitan_diloco.observe.milestone_command import Publisher
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.job import GAP
 from torchtitan_diloco.slurm.nodes import left_out
@@ -32,6 +21,17 @@ from torchtitan_diloco.slurm.publish_options import publish_options, time_option
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
 from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
 from torchtitan_diloco.slurm.short_jobs import has_time_left
+from torchtitan_diloco.store.command_progress import Progress as CommandProgress
+from torchtitan_diloco.store.command_progress import progress_in
+from torchtitan_diloco.store.events import (
+    ALL_REJECTED,
+    AWAITS_CORRECTION,
+    FEWER_NODES,
+    INCARNATION,
+    NO_DATA,
+    RESTARTED,
+    Trace,
+)
 from torchtitan_diloco.store.folder import MILESTONES, DumpPaths, IslandPaths, JobFile, LogPaths, island_of
 
 Command = tuple[str, ...]

@@ -1,1 +1,1 @@
-"""The formats of the files that a run stores."""
+"""The names and formats of the files that a run stores."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from torchtitan_diloco.store.folder import ANY_STEP, HubPaths, StepPaths, step_of
 from torchtitan_diloco.store.migrations.defaults import defaults_of
-from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
+from torchtitan_diloco.store.migrations.settings import migrate_terms
 
 FORMAT = 3
 _MALFORMED = (OSError, ValueError, KeyError, TypeError, AttributeError)

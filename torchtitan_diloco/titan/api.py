@@ -10,8 +10,8 @@ from torchtitan.config.override import derive
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.models.common.rope import ComplexRoPE, CosSinRoPE
 
-from torchtitan_diloco.titan.tensors import model_parameters
-from torchtitan_diloco.titan.version import V04, require_supported_pair
+from torchtitan_diloco.island.tensors import model_parameters
+from torchtitan_diloco.util.versions import V04, require_supported_pair
 
 require_supported_pair()
 

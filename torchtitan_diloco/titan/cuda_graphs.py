@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_map_only
 
+from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.titan.api import Trainer
-from torchtitan_diloco.titan.tensors import model_parameters
 
 
 class GraphSafeTrainer(Trainer):

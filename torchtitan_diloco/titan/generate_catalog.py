@@ -26,10 +26,10 @@ from torchtitan_diloco.config.schema.titan_names import (
     text_models,
 )
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.model_registry import comm_backend, families, flavors, spec_builder
-from torchtitan_diloco.titan.own_classes import class_of, is_own, overridden
-from torchtitan_diloco.titan.own_values import hyperparameter_values, validator_values
-from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
+from torchtitan_diloco.titan.model.registry import comm_backend, families, flavors, spec_builder
+from torchtitan_diloco.titan.own_code.classes import class_of, is_own, overridden
+from torchtitan_diloco.titan.own_code.own_values import hyperparameter_values, validator_values
+from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, V04
 
 _SECTIONS = {"profiling": "profiler", "validation": "validator"}
 """TOML section -> TorchTitan section, where the names differ."""
@@ -103,7 +103,7 @@ def _call_user_function(name: str, parallelism: ParallelismConfig | None, as_03:
     cpu.install()
     from torchtitan.models.common.decoder import Decoder
 
-    from torchtitan_diloco.titan.own_base import call_function
+    from torchtitan_diloco.titan.own_code.config import call_function
 
     try:
         function = partial(call_function, name, pkgutil.resolve_name(name))
@@ -149,7 +149,7 @@ def overriding_class(run: RunConfig, component: str) -> str:
 def has_unsplit_loader(run: RunConfig) -> bool:
     """Return whether the run trains with a loader of the user's function whose documents an island cannot split."""
     from torchtitan_diloco.data.reading.chat import chat_file
-    from torchtitan_diloco.titan.upstream_loader import is_splittable
+    from torchtitan_diloco.titan.loaders.upstream import is_splittable
 
     return not (is_splittable(inspected_base(run).dataloader) or chat_file(run.training))
 
@@ -252,7 +252,7 @@ def make_table() -> dict[str, Any]:
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
-    from torchtitan_diloco.titan.shape import shape_of
+    from torchtitan_diloco.titan.model.shape import shape_of
 
     shapes = {}
     for name in text_models():

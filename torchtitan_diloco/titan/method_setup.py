@@ -8,7 +8,6 @@ from pathlib import Path
 
 from torchtitan.components.checkpointer import LR_SCHEDULER
 
-from torchtitan_diloco.checkpoint.milestones import is_milestone
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
@@ -21,27 +20,28 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.observe.events import TOGETHER, Trace
-from torchtitan_diloco.observe.tape import has_averaged_buffers
+from torchtitan_diloco.island.tensors import buffer_names
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
-from torchtitan_diloco.semi_sync.counted_batches import CountedBatches
+from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.semi_sync.methods.sync.connect import open_lockstep
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
+from torchtitan_diloco.store.events import TOGETHER, Trace
 from torchtitan_diloco.store.folder import IslandPaths, StepPaths
+from torchtitan_diloco.store.milestones import is_milestone
+from torchtitan_diloco.store.tape import has_averaged_buffers
 from torchtitan_diloco.titan.api import Trainer
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
-from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.lr_schedule import move_schedule
+from torchtitan_diloco.titan.model.probe import probe_logits
 from torchtitan_diloco.titan.monitoring import site_name
-from torchtitan_diloco.titan.own_optimizer import checked_masters, state_renewal
-from torchtitan_diloco.titan.param_groups import GroupedOptimizers, check_groups, group_numbers
-from torchtitan_diloco.titan.probe import probe_logits
-from torchtitan_diloco.titan.tensors import buffer_names
+from torchtitan_diloco.titan.optimizers import GroupedOptimizers, check_groups, group_numbers
+from torchtitan_diloco.titan.own_code.own_optimizer import checked_masters, state_renewal
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 
 logger = logging.getLogger(__name__)

@@ -14,13 +14,13 @@ import torch.distributed as dist
 from torchtitan.tools import utils
 
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.observe.outer_metrics import OuterMetrics
 from torchtitan_diloco.observe.scores import Score, scores, source_fields
 from torchtitan_diloco.observe.wandb_run import WandbWriter
+from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.titan.api import DIMS, LoggerContainer, MetricsProcessor, metrics
 from torchtitan_diloco.titan.curves import Curves
-from torchtitan_diloco.titan.pipeline import last_stage_loss
+from torchtitan_diloco.titan.model.pipeline import last_stage_loss
+from torchtitan_diloco.titan.outer_metrics import OuterMetrics
 from torchtitan_diloco.titan.wandb_curves import WandbCurves
 
 

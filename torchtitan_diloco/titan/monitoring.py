@@ -5,17 +5,17 @@ from functools import partial
 from typing import Any
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.config.parsing.times import epoch_seconds
-from torchtitan_diloco.config.schema.outer import merge_weight
+from torchtitan_diloco.config.schema.semi_sync import merge_weight
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.exchange.hub_client.reporter import Reporter
 from torchtitan_diloco.island.lifecycle.walltime import QUEUED
 from torchtitan_diloco.net.report_sender import has_hub
-from torchtitan_diloco.observe.events import JOBS_LEFT, Trace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import own_steps
-from torchtitan_diloco.process import LAUNCHER_PID
+from torchtitan_diloco.store.events import JOBS_LEFT, Trace
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+from torchtitan_diloco.util.process import LAUNCHER_PID
+from torchtitan_diloco.util.times import epoch_seconds
 
 JOB_NODES = "DILOCO_JOB_NODES"
 

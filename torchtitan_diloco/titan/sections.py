@@ -8,8 +8,8 @@ from typing import Any
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import CheckpointConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.own_classes import class_of, extended, is_own, stock_base
-from torchtitan_diloco.titan.own_values import HYPERPARAMETERS
+from torchtitan_diloco.titan.own_code.classes import class_of, extended, is_own, stock_base
+from torchtitan_diloco.titan.own_code.own_values import HYPERPARAMETERS
 
 
 def config_class(component: type) -> Any:

@@ -9,7 +9,7 @@ import torch
 from torchtitan.distributed import utils as dist_utils
 
 from torchtitan_diloco.island.parameters import local_part
-from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
+from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.cuda_graphs import GraphSafeTrainer
 

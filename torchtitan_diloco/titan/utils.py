@@ -4,7 +4,7 @@ import importlib
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from torchtitan_diloco.titan.version import V04, require_supported_pair
+from torchtitan_diloco.util.versions import V04, require_supported_pair
 
 if TYPE_CHECKING:
     import torch
@@ -35,6 +35,6 @@ def hf_obstacle(fields: dict[str, Any]) -> str:
 def tokenizer_class() -> Any:
     """Return our subclass of TorchTitan's wrapper of Hugging Face tokenizers."""
     require_supported_pair()
-    from torchtitan_diloco.titan.tokenizer import Tokenizer
+    from torchtitan_diloco.titan.loaders.tokenizer import Tokenizer
 
     return Tokenizer

@@ -14,14 +14,14 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag, outlast_signals
-from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.observe.scores import Score, mixture_score
 from torchtitan_diloco.titan.api import DATA_PARALLEL, BaseValidator, Validator
-from torchtitan_diloco.titan.even_batches import Batch, even_batches, pad_rows, stack_rows
-from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
-from torchtitan_diloco.titan.loss import next_token_loss
-from torchtitan_diloco.titan.partition import Reader, is_text_loader, partition
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.loaders.even_batches import Batch, even_batches, pad_rows, stack_rows
+from torchtitan_diloco.titan.loaders.held_out_loader import HeldOutLoader
+from torchtitan_diloco.titan.loaders.partition import Reader, is_text_loader, partition
+from torchtitan_diloco.titan.model.loss import next_token_loss
+from torchtitan_diloco.util.logs import without_message
+from torchtitan_diloco.util.versions import V04
 
 CHECKSUMS = 1 << 32
 

@@ -12,9 +12,9 @@ from benchmarks.speed_up.programs import own_weights
 from benchmarks.speed_up.workloads import Weights, titan_model
 from harness.events import events
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.export.checkpoints import newest, reading
-from torchtitan_diloco.export.model import BlankModel
-from torchtitan_diloco.outer.lineage import tokens_of
+from torchtitan_diloco.outer.history.lineage import tokens_of
+from torchtitan_diloco.workflows.export.checkpoints import newest, reading
+from torchtitan_diloco.workflows.export.model import BlankModel
 
 
 class FinalModel(NamedTuple):

@@ -7,9 +7,9 @@ from pathlib import Path
 from benchmarks.speed_up.arms import RECIPE_SPEEDS
 from harness.settings import Settings
 from torchtitan_diloco.cli.init import draft_of
-from torchtitan_diloco.starting import CLUSTER_RECIPE
-from torchtitan_diloco.starting.inputs import Inputs
-from torchtitan_diloco.sweep.grid import flatten
+from torchtitan_diloco.workflows.init import CLUSTER_RECIPE
+from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 HUB_SITES = ("jupiter", "leonardo", "lumi")
 LIGHTHOUSE_SITES = ("cloud", "cloud", "cloud")

@@ -14,8 +14,8 @@ from safetensors.torch import save
 
 from benchmarks.speed_up import programs
 from benchmarks.speed_up.campaign.arms import HEARTBEAT_TIMEOUT_S, HOUR_S, SAVE_EVERY
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.exchange import drain_delay
+from torchtitan_diloco.util.files import write_whole
 
 REQUEST = "snapshot-wanted"
 """A file with the current hour. The first island to end a step deletes it, and saves the model for the plot."""

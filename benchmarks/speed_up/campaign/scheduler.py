@@ -24,9 +24,9 @@ from benchmarks.speed_up.results import Outcome
 from harness.emulated_wan import Wan
 from harness.events import events
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import read_state
+from torchtitan_diloco.util.files import write_whole
 
 LINK_RATE = 2e9 * (real.PARAMETERS / 14.77e9) * (3600 / HOUR_S)
 """Bit/s at which the small model takes the same part of a job to send as 14B parameters do on 2 Gbit/s."""

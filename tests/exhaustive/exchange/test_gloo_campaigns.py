@@ -10,12 +10,12 @@ from tests.helpers.liveness.campaign import Campaign, campaign
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS
 from tests.helpers.liveness.search import Marking
 from tests.helpers.seeds import single_seeds
-from torchtitan_diloco.exchange.gloo import connection, membership_file
+from torchtitan_diloco.exchange.gloo import connection, restart_files
 from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
-from torchtitan_diloco.outer import lineage
+from torchtitan_diloco.outer.history import lineage
 
 FAULTS = (1, 2, 3)  # in each burst
 PATIENCE_S = SETTINGS.patience_s
@@ -227,14 +227,14 @@ def test_a_long_wait_in_the_queue_is_no_fork(run, monkeypatch):
 def test_a_full_disk_stops_no_island_and_leaves_no_outdated_permission(run, monkeypatch):
     first, second = run.sites
     stop(run, second)
-    write = membership_file.write_whole
+    write = restart_files.write_whole
 
     def refuse(path, pieces):
         if path.parent.name == "island-0":
             raise OSError(errno.ENOSPC, "No space left on device")
         write(path, pieces)
 
-    monkeypatch.setattr(membership_file, "write_whole", refuse)
+    monkeypatch.setattr(restart_files, "write_whole", refuse)
     run.start_job(second)
     assert training(run) == run.sites
     stop(run, first)
@@ -244,7 +244,7 @@ def test_a_full_disk_stops_no_island_and_leaves_no_outdated_permission(run, monk
 
 def stall_the_disk(run, monkeypatch, seconds):
     """Delay island 0's writes in their last fsync, when a later job would already read the new file."""
-    write = membership_file.write_whole
+    write = restart_files.write_whole
     until = run.clock.now + seconds
 
     def stall(path, pieces):
@@ -252,7 +252,7 @@ def stall_the_disk(run, monkeypatch, seconds):
         if path.parent.name == "island-0":
             run.clock.sleep(max(0.0, until - run.clock.now))
 
-    monkeypatch.setattr(membership_file, "write_whole", stall)
+    monkeypatch.setattr(restart_files, "write_whole", stall)
 
 
 @pytest.mark.parametrize("run", [4], indirect=True)

@@ -8,7 +8,7 @@ from harness.events import events
 from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.paced import PacedCampaign
 from tests.helpers.seeds import single_seeds
-from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
 

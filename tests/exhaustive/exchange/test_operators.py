@@ -10,24 +10,25 @@ from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.operated import OperatedCampaign
 from tests.helpers.liveness.undoing import withdraw_only_loaded_requests
 from tests.helpers.seeds import single_seeds
-from torchtitan_diloco.checkpoint.island_milestones import IslandMilestones
-from torchtitan_diloco.checkpoint.publishers import IslandPublisher
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.exchange.gloo import marker, membership, overtakings, start_rule, starter
 from torchtitan_diloco.exchange.gloo.place import place_of
 from torchtitan_diloco.net.mark_queries import standing_end
-from torchtitan_diloco.observe import requests
+from torchtitan_diloco.observe.publishers import IslandPublisher
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
-from torchtitan_diloco.outer import amendment_requests, lineage
-from torchtitan_diloco.outer.amendments import LR, LR_SCALE, TOKENS
 from torchtitan_diloco.outer.description import agreed_in
-from torchtitan_diloco.outer.lineage import tokens_of
-from torchtitan_diloco.outer.origin import RANDOM, UNKNOWN, Origin
-from torchtitan_diloco.outer.settings_in_effect import settings_in_effect
-from torchtitan_diloco.semi_sync import entry_gateway, live_config, session
+from torchtitan_diloco.outer.history import amendment_requests, lineage
+from torchtitan_diloco.outer.history.amendments import LR, LR_SCALE, TOKENS
+from torchtitan_diloco.outer.history.in_effect import settings_in_effect
+from torchtitan_diloco.outer.history.lineage import tokens_of
+from torchtitan_diloco.outer.history.origin import RANDOM, UNKNOWN, Origin
+from torchtitan_diloco.semi_sync import live_config, session
+from torchtitan_diloco.semi_sync.entry import gateway
+from torchtitan_diloco.store import amendment_requests as requests
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 
 FAULTS = (2,)
 REGRESSIONS = (
@@ -86,7 +87,7 @@ def test_so_it_does_with_lossless_deltas(tmp_path, seed, overtake):
 
 def ignore_the_weights(monkeypatch):
     monkeypatch.setattr(starter, "founder_of", lambda first, weights_at: first)
-    monkeypatch.setattr(entry_gateway, "AWAITED", RANDOM)
+    monkeypatch.setattr(gateway, "AWAITED", RANDOM)
     monkeypatch.setattr(lineage, "_beginning", lambda state: "")
 
 

@@ -12,7 +12,7 @@ from tests.golden.turns import Stuck
 from tests.helpers.codec_faults import CODEC_FAULTS
 from tests.helpers.codec_forms import by_torch
 from tests.helpers.mutations import Fault, plant
-from torchtitan_diloco import outer_factory
+from torchtitan_diloco.net import outer_factory
 from torchtitan_diloco.outer.codec import codec
 from torchtitan_diloco.semi_sync import compression, streaming_gateway
 

@@ -15,7 +15,6 @@ from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, Values, whole
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, mean
@@ -24,6 +23,7 @@ from torchtitan_diloco.semi_sync import Setup, make_method
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.streaming_gateway import StreamingGateway
+from torchtitan_diloco.store.events import Trace
 
 WINDOWS = 10
 SIZES = {

@@ -13,7 +13,7 @@ from tests.helpers.mutations import Fault, plant
 from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, shares, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
-from torchtitan_diloco.outer.optim import lr_schedule, sgd
+from torchtitan_diloco.outer.optim import schedule, sgd
 from torchtitan_diloco.semi_sync import counters, loop_state, session
 from torchtitan_diloco.semi_sync.methods import diloco
 
@@ -53,7 +53,7 @@ FAULTS = [
     Fault("momentum without its history", sgd, "torch.mul(old, decay, out=momentum)",
           "momentum.zero_()", PLAIN),
     Fault("a schedule that is a slot late", slots, "min(1.0, self._way(slot) / ", "min(1.0, self._way(slot + 1) / ", FALLING),
-    Fault("a schedule that falls to nothing", lr_schedule, "self.least + (1.0 - self.least) * left", "left", FALLING),
+    Fault("a schedule that falls to nothing", schedule, "self.least + (1.0 - self.least) * left", "left", FALLING),
     Fault("lr of local SGD", sgd, "delta *= number(self.lr, delta.dtype)", "delta *= self.lr / 2", LOCAL_SGD),
     Fault("the last piece left out", state, "range(len(tiles))", "range(len(tiles) - 1)", PLAIN),
     Fault("divisor", shares, "value / total", "value / len(raw)", PLAIN),

@@ -28,9 +28,9 @@ from tests.helpers.hub_requests import (
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.membership import PRESENT
 from torchtitan_diloco.hub.http.routes import Service
-from torchtitan_diloco.net.http_body import CHUNK_LIMIT
-from torchtitan_diloco.net.http_client import CHECKSUM, EPOCH, INCARNATION, ISLAND
-from torchtitan_diloco.net.http_client import RUN as RUN_HEADER
+from torchtitan_diloco.net.http.body import CHUNK_LIMIT
+from torchtitan_diloco.net.http.client import CHECKSUM, EPOCH, INCARNATION, ISLAND
+from torchtitan_diloco.net.http.client import RUN as RUN_HEADER
 from torchtitan_diloco.net.hub_protocol import Join
 
 EXAMPLES = settings(max_examples=250, suppress_health_check=[HealthCheck.function_scoped_fixture])

@@ -14,7 +14,7 @@ from torchtitan_diloco.exchange.hub_client import spool
 from torchtitan_diloco.hub.watches import Watches
 from torchtitan_diloco.observe.summary import stored
 from torchtitan_diloco.observe.summary.watch import judge
-from torchtitan_diloco.semi_sync.lease_term import LeaseTerm
+from torchtitan_diloco.semi_sync.data.lease_term import LeaseTerm
 
 FAULTS, FAULTS_S = 5, 60 * STEP_S
 INTERVALS, ROUND_TRIPS = 10, 20

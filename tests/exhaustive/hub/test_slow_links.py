@@ -16,7 +16,7 @@ from torchtitan_diloco.hub.core import coordinator
 from torchtitan_diloco.hub.health import HubHealth
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import headline, run_status
-from torchtitan_diloco.planning.estimate import estimate
+from torchtitan_diloco.workflows.plan.estimate import estimate
 
 ALWAYS = [(0.0, math.inf)]
 UNPACED = {"hub.max_stretch": 1.0}

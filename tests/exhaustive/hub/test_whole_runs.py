@@ -15,7 +15,7 @@ from torchtitan_diloco.hub.core import run as hub_run
 from torchtitan_diloco.hub.core.membership import Membership
 from torchtitan_diloco.hub.core.rounds import QuorumRounds
 from torchtitan_diloco.hub.storage.store import Snapshot
-from torchtitan_diloco.semi_sync.merge_watch import MergeWatch
+from torchtitan_diloco.semi_sync.guard.merge_watch import MergeWatch
 
 REGRESSIONS = (
     1134,  # after an outage, a "diloco" island is ahead and has no work for many slots

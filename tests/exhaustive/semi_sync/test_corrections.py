@@ -12,12 +12,12 @@ from tests.helpers import event_schema
 from tests.helpers.liveness.operated_hub import operated
 from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.net.amendments import Entry
-from torchtitan_diloco.observe.events import ALL_REJECTED, AWAITS_CORRECTION
-from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import alerts_of
-from torchtitan_diloco.outer.amendments import LR_SCALE
-from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
+from torchtitan_diloco.outer.history.amendments import LR_SCALE
+from torchtitan_diloco.outer.history.rollback import rollbacks_of, rolled_back
+from torchtitan_diloco.store.amendment_requests import ask
+from torchtitan_diloco.store.events import ALL_REJECTED, AWAITS_CORRECTION
 
 STEPS = 400
 DEFAULTS = ("streaming, defaults", "decoupled, defaults")

@@ -15,9 +15,9 @@ from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.fault_injection import poison
 from torchtitan_diloco.outer.description import leases_of
-from torchtitan_diloco.outer.leases import run_positions
-from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
-from torchtitan_diloco.semi_sync.leased_data import LeasedData
+from torchtitan_diloco.outer.history.rollback import rollbacks_of, rolled_back
+from torchtitan_diloco.outer.samples.leases import run_positions
+from torchtitan_diloco.semi_sync.data.leased import LeasedData
 from torchtitan_diloco.store.folder import IslandPaths
 
 REGRESSIONS = (20,)  # a state download is followed by a result within one step

@@ -27,7 +27,7 @@ from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from tests.helpers.gossip import config_of, islands_of, run_all
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.guard import GuardConfig
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.hub.http.status import status_of
 from torchtitan_diloco.semi_sync import make_method

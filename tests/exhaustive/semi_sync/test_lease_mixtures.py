@@ -9,7 +9,7 @@ import pytest
 from harness.sites import virtual_network
 from tests.helpers.leasing_sites import LeasingFleet, source
 from torchtitan_diloco.data.reading.streams import Part
-from torchtitan_diloco.semi_sync.lease_holder import LeaseHolder
+from torchtitan_diloco.semi_sync.data.lease_holder import LeaseHolder
 
 PARTS = [Part(2 * k, 2, 100) for k in range(8)]
 

@@ -10,7 +10,7 @@ import torch
 from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from tests.helpers.seeds import single_seeds
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 
 REGRESSIONS = (
@@ -183,7 +183,7 @@ def test_overwritten_steps_are_lost(fleet_of):
 
 def test_a_crash_before_a_long_wait_in_the_queue_is_not_mistaken_for_a_fork(fleet_of, monkeypatch):
     """The island's receipts are from several intervals after its checkpoint."""
-    monkeypatch.setattr("torchtitan_diloco.outer.lineage.KEPT", 4)
+    monkeypatch.setattr("torchtitan_diloco.outer.history.lineage.KEPT", 4)
     monkeypatch.setattr("torchtitan_diloco.hub.core.run.REMEMBERED", 4)
     fleet = fleet_of([1, 1], 200, sync_every=4)
     fleet.clock.at(55, fleet.sites[1].kill)
@@ -192,7 +192,7 @@ def test_a_crash_before_a_long_wait_in_the_queue_is_not_mistaken_for_a_fork(flee
 
 
 def test_a_long_wait_in_the_queue_is_not_mistaken_for_a_fork(fleet_of, monkeypatch):
-    monkeypatch.setattr("torchtitan_diloco.outer.lineage.KEPT", 4)
+    monkeypatch.setattr("torchtitan_diloco.outer.history.lineage.KEPT", 4)
     fleet = fleet_of([1, 1], 150)
     fleet.run(fleet.sites[0].run_job, partial(chain, fleet.sites[1], lambda: 30, lambda: 70))
     assert fleet.check_accounts() == {} and not list(fleet.folder.glob("*/forks"))

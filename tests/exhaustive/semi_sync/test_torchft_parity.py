@@ -28,8 +28,8 @@ from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup, make_method
+from torchtitan_diloco.store.events import Trace
 
 WINDOWS = 4
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from torchtitan_diloco.cli.run import main
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.command import Launch, trainer_arguments
-from torchtitan_diloco.launcher.folder import DataIdentity
-from torchtitan_diloco.launcher.launch import Dependencies
+from torchtitan_diloco.workflows.run.command import Launch, trainer_arguments
+from torchtitan_diloco.workflows.run.folder import DataIdentity
+from torchtitan_diloco.workflows.run.launch import Dependencies
 
 
 def fake_command(launch: Launch) -> list[str]:

@@ -12,8 +12,8 @@ import sys
 import time
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.util.process import die_with_parent
 
 die_with_parent()
 

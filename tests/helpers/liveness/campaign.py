@@ -19,10 +19,10 @@ from tests.helpers.leasing_sites import ELASTIC
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS, STEP_S, TRANSPORT, GlooNetwork
 from tests.helpers.liveness.search import Marking, samples_in
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
-from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.errors import Unanswered
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
-from torchtitan_diloco.outer.lineage import have_diverged
+from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
 
 JOB_S, QUEUE_S, FAULTS_S, LIMIT_S = 240.0, 160.0, 500.0, 30_000.0

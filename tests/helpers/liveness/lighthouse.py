@@ -19,7 +19,7 @@ from greenlet import getcurrent
 from harness.clock import Condition, ProcessClock
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.net import run_marks
+from torchtitan_diloco.net import marks
 from torchtitan_diloco.net.chunks import Unreachable
 
 GLOO = "exchange.gloo."
@@ -290,7 +290,7 @@ class GlooNetwork:
         patch(GLOO + "rendezvous", RETRY_S=2.0, LOOK_S=0.5)
         patch(GLOO + "peer_links", PROBE_S=5.0)
         page = lambda **_: nullcontext(SimpleNamespace(get=self._status_page))
-        stack.enter_context(mock.patch.object(run_marks, "direct_client", page))
+        stack.enter_context(mock.patch.object(marks, "direct_client", page))
         stack.enter_context(
             mock.patch("torchft.coordination.LighthouseClient", partial(LighthouseClient, self))
         )

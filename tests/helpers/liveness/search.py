@@ -21,8 +21,8 @@ from tests.helpers.decoupled import config_of
 from tests.helpers.leasing_sites import ELASTIC, source
 from torchtitan_diloco.config.defaults import fill
 from torchtitan_diloco.config.schema.fields import put
-from torchtitan_diloco.config.schema.outer import OuterConfig
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.island.replica import Replica

@@ -22,9 +22,9 @@ from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.net import amendments, rollbacks
-from torchtitan_diloco.net.http_client import direct_client
-from torchtitan_diloco.net.tls import client_context
+from torchtitan_diloco.net import amendments, hub_commands
+from torchtitan_diloco.net.http.client import direct_client
+from torchtitan_diloco.net.http.tls import client_context
 
 STEP_S = 0.15
 LEASE_S = 2.0
@@ -237,8 +237,8 @@ class SocketDeployment:
             return client.request(method, self._server.url + route, json=body).json()
 
     def roll_back(self):
-        if targets := self._operate("GET", rollbacks.ROUTE).get("targets"):
-            self._operate("POST", rollbacks.ROUTE, {"step": self.rng.choice(targets)["step"]})
+        if targets := self._operate("GET", hub_commands.ROUTE).get("targets"):
+            self._operate("POST", hub_commands.ROUTE, {"step": self.rng.choice(targets)["step"]})
 
     def amend(self, changes):
         self._operate("POST", amendments.ROUTE, {"changes": changes})

@@ -9,23 +9,20 @@ from types import SimpleNamespace
 from typing import NamedTuple
 from unittest import mock
 
-from torchtitan_diloco.checkpoint import island_milestones, milestone_command, rollbacks
-from torchtitan_diloco.checkpoint.commit_marker import (
-    CommitMarker,
-    complete_checkpoints,
-    hashed,
-    write_marker,
-)
-from torchtitan_diloco.checkpoint.island_milestones import IslandMilestones
-from torchtitan_diloco.checkpoint.milestone_command import MilestoneCommand, following
-from torchtitan_diloco.checkpoint.milestones import MilestoneWriter
-from torchtitan_diloco.checkpoint.outer import write_outer
-from torchtitan_diloco.checkpoint.publishers import IslandPublisher
-from torchtitan_diloco.checkpoint.saving import Ranks
-from torchtitan_diloco.checkpoint.selection import choose
 from torchtitan_diloco.config.schema.milestones import MilestonesConfig
 from torchtitan_diloco.errors import RunEnded
-from torchtitan_diloco.user_command import CommandResult
+from torchtitan_diloco.observe import milestone_command
+from torchtitan_diloco.observe.milestone_command import MilestoneCommand, following
+from torchtitan_diloco.observe.publishers import IslandPublisher
+from torchtitan_diloco.store import rollbacks
+from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed, write_marker
+from torchtitan_diloco.store.milestones import MilestoneWriter
+from torchtitan_diloco.store.outer_state import write_outer
+from torchtitan_diloco.titan.checkpoint import milestones
+from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
+from torchtitan_diloco.titan.checkpoint.saving import Ranks
+from torchtitan_diloco.titan.checkpoint.selection import choose
+from torchtitan_diloco.util.user_command import CommandResult
 
 KEPT_CHECKPOINTS = 3
 MILESTONES = MilestonesConfig(command=["publish"])
@@ -66,7 +63,7 @@ def observe_commands(stack, clock, seconds):
     executor = SimpleNamespace(submit=at_once)
     stack.enter_context(mock.patch.multiple(MilestoneCommand, __init__=init, _run=run))
     stack.enter_context(mock.patch.object(milestone_command, "POLL_S", 8.0))
-    stack.enter_context(mock.patch.object(island_milestones, "ThreadPoolExecutor", return_value=executor))
+    stack.enter_context(mock.patch.object(milestones, "ThreadPoolExecutor", return_value=executor))
     return published
 
 

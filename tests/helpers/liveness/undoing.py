@@ -5,15 +5,15 @@ from dataclasses import dataclass
 from unittest import mock
 
 from tests.helpers.liveness.stored import observe_commands
-from torchtitan_diloco.checkpoint.rollbacks import newest_request
-from torchtitan_diloco.launcher.rollback import LocalRollback
-from torchtitan_diloco.net.rollbacks import RollbackRequest
-from torchtitan_diloco.observe.requests import ask, take_back
+from torchtitan_diloco.net.hub_commands import RollbackRequest
 from torchtitan_diloco.outer.description import agreed_in
-from torchtitan_diloco.outer.rollback import Rollback, generation_of, is_discarded, rollbacks_of
-from torchtitan_diloco.outer.settings_in_effect import requests_of
+from torchtitan_diloco.outer.history.in_effect import requests_of
+from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, is_discarded, rollbacks_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
+from torchtitan_diloco.store.amendment_requests import ask, take_back
+from torchtitan_diloco.store.rollbacks import newest_request
+from torchtitan_diloco.workflows.run.rollback import LocalRollback
 
 
 def withdraw_only_loaded_requests(monkeypatch):

@@ -9,8 +9,8 @@ import pytest
 from tests.helpers import fork_server
 from tests.simulator import build
 from torchtitan_diloco.island.accelerator import VISIBLE
-from torchtitan_diloco.launcher.devices import visible_gpus
-from torchtitan_diloco.selftest.checks import Suite
+from torchtitan_diloco.workflows.run.devices import visible_gpus
+from torchtitan_diloco.workflows.run.selftest.checks import Suite
 
 GPUS = visible_gpus(
     {k: v for k, v in os.environ.items() if k not in VISIBLE} | json.loads(os.environ["DILOCO_TEST_GPUS"])

@@ -19,10 +19,10 @@ from tests.simulator.graphs import capturing
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import NotLearning
-from torchtitan_diloco.semi_sync.loss_guard import LossLevel
+from torchtitan_diloco.semi_sync.guard.loss import LossLevel
 from torchtitan_diloco.titan.cuda_graphs import GraphSafeTrainer
-from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.trainer import DiLoCoTrainer
+from torchtitan_diloco.util.versions import V04
 
 HERE = "tests.integration.accelerator.test_cuda_graphs"
 COMMON = (

@@ -14,10 +14,17 @@ from safetensors.torch import load_file
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import EXIT_RESUMABLE
 from torchtitan_diloco.island.accelerator import VISIBLE
-from torchtitan_diloco.selftest import checks
-from torchtitan_diloco.selftest.checks import ALONE, METHODS, PACED, Options, Suite, require_learning
-from torchtitan_diloco.selftest.settings import own_settings
-from torchtitan_diloco.selftest.trial import Trial
+from torchtitan_diloco.workflows.run.selftest import checks
+from torchtitan_diloco.workflows.run.selftest.checks import (
+    ALONE,
+    METHODS,
+    PACED,
+    Options,
+    Suite,
+    require_learning,
+)
+from torchtitan_diloco.workflows.run.selftest.settings import own_settings
+from torchtitan_diloco.workflows.run.selftest.trial import Trial
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs/quickstart.toml"
 SHORT = {"training.steps": 12}

@@ -12,7 +12,7 @@ import pytest
 from tests.helpers.timeouts import port_of
 from torchtitan_diloco.cli import lighthouse
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.server import require_reachable
+from torchtitan_diloco.workflows.run.server import require_reachable
 
 LIGHTHOUSE = "lighthouse.address", "lighthouse --bind"
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.cli.run import parse_ranks
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.signals import StopRequests
-from torchtitan_diloco.launcher.supervisor import Island, Phase, Supervisor
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import NEVER_MERGED, UNMERGED
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.workflows.run.signals import StopRequests
+from torchtitan_diloco.workflows.run.supervisor import Island, Phase, Supervisor
 
 
 class DyingChild:

@@ -13,10 +13,10 @@ import pytest
 
 from harness.real_run import REPO
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.planning.gpu_memory import RUNTIME, gpu_memory, tensor_memory
-from torchtitan_diloco.planning.link import parse_link
-from torchtitan_diloco.planning.scenario import build_scenario
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.workflows.plan.gpu_memory import RUNTIME, gpu_memory, tensor_memory
+from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.workflows.plan.scenario import build_scenario
 
 RECIPES = REPO / "train_configs"
 WITHOUT_INPUTS = (

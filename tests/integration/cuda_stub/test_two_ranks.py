@@ -11,7 +11,7 @@ from harness.real_run import LocalRun, local_run
 from tests.cuda_stub import build
 from tests.helpers import fork_server
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
 
 # The run never reaches its last step, so nothing depends on how fast it is stopped.
 FILE = """

@@ -13,7 +13,7 @@ from tests.integration.exchange.test_gloo_bootstrap import with_history
 from tests.integration.exchange.test_gloo_transport import Gateway, leave
 from torchtitan_diloco.config.schema.diloco import IslandConfig, TransportConfig
 from torchtitan_diloco.errors import OtherDefaults, UserError
-from torchtitan_diloco.exchange.gossip.direct import DirectMailbox
+from torchtitan_diloco.exchange.gossip.remote import DirectMailbox
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 

@@ -19,7 +19,7 @@ from tests.integration.exchange.test_gloo_transport import together
 from torchtitan_diloco.config.validation.rules import MESSAGE_MBIT
 from torchtitan_diloco.exchange.gloo import data_plane
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
-from torchtitan_diloco.exchange.peer.effects import Transfer
+from torchtitan_diloco.exchange.peer.messages import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.outer.quorum import Member

@@ -14,7 +14,6 @@ from tests.helpers.restored_islands import BOTH, Learner, go_on, network, sides_
 from tests.integration.exchange.conftest import serve
 from tests.integration.exchange.test_gloo_bootstrap import with_history
 from tests.integration.exchange.test_gloo_transport import Gateway, leave, together
-from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,
@@ -24,8 +23,9 @@ from torchtitan_diloco.config.schema.diloco import (
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.outer.lineage import have_diverged
+from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.store.outer_state import read_outer
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from torchtitan_diloco.exchange.gloo import control_plane
 from torchtitan_diloco.exchange.peer.protocol import Merge
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.net import chunks
-from torchtitan_diloco.net.http_client import CHECKSUM
+from torchtitan_diloco.net.http.client import CHECKSUM
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 
 CHUNK = 500  # bytes

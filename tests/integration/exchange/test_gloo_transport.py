@@ -26,7 +26,7 @@ from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.shares import Weight
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
-from torchtitan_diloco.runtime import describe_failure
+from torchtitan_diloco.util.runtime import describe_failure
 
 SIZE = 1000
 FRAGMENTS = whole_model([TensorSpec("w", (SIZE,), torch.float32)])

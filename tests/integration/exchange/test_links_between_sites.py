@@ -18,13 +18,13 @@ import torch.distributed as dist
 from tests.helpers.access import KEY
 from tests.integration.exchange.test_gloo_data_plane import PATIENCE_S, Ends, contents
 from tests.integration.exchange.test_gloo_transport import together
-from torchtitan_diloco import keepalive
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 from torchtitan_diloco.exchange.gloo.process_group import group_on
-from torchtitan_diloco.net.http_client import AcyclicClient, DirectTransport, direct_client
-from torchtitan_diloco.preflight.gloo import Peer, _other_families
+from torchtitan_diloco.net.http.client import AcyclicClient, DirectTransport, direct_client
+from torchtitan_diloco.util import keepalive
+from torchtitan_diloco.workflows.check.preflight.gloo import Peer, _other_families
 
 SIZES = [[0, 5], [5, 0]]
 LAST_ACK_RECEIVED = 56

@@ -12,7 +12,7 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.outer.lineage import have_diverged
+from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 
 

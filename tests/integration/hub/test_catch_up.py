@@ -9,7 +9,7 @@ import pytest
 from harness.hub_islands import HubIsland
 from harness.threaded_run import serving
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.net.chunks import Unreachable
 

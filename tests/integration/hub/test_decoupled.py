@@ -19,7 +19,12 @@ from tests.helpers.adam_toy import AdamToy, moments_of
 from tests.helpers.decoupled import Toy, config_of
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig, TransportConfig
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import (
+    CodecConfig,
+    MergeConfig,
+    OptimizerStateConfig,
+    OuterConfig,
+)
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
@@ -30,9 +35,9 @@ from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.net.amendments import RemoteAmendments
 from torchtitan_diloco.observe.summary.folder import read_folders
-from torchtitan_diloco.observe.tape import has_fused_rda, read_script, read_tape
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.semi_sync import live_config
+from torchtitan_diloco.store.tape import has_fused_rda, read_script, read_tape
 
 ENDLESS = 100_000
 

@@ -10,7 +10,7 @@ from harness.hub_islands import RUN, HubIsland
 from harness.threaded_run import serving
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.exchange.hub_client.http import HubLink
@@ -18,7 +18,7 @@ from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import StateStorage
-from torchtitan_diloco.runtime import failures
+from torchtitan_diloco.util.runtime import failures
 
 pytestmark = pytest.mark.ci
 

@@ -12,10 +12,10 @@ from harness.hub_islands import together
 from harness.threaded_run import serving
 from tests.helpers.decoupled import config_of
 from tests.integration.hub.test_decoupled import Island, finish, train
-from torchtitan_diloco.observe.requests import ask
-from torchtitan_diloco.observe.tape import read_script, read_tape
-from torchtitan_diloco.outer.amendments import LR_SCALE
+from torchtitan_diloco.outer.history.amendments import LR_SCALE
 from torchtitan_diloco.semi_sync.methods.decoupled import gateway
+from torchtitan_diloco.store.amendment_requests import ask
+from torchtitan_diloco.store.tape import read_script, read_tape
 
 
 class FailsOnce:

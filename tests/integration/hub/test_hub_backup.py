@@ -14,9 +14,9 @@ from harness.ports import free_port
 from tests.helpers.doc_pages import DOCS, blocks
 from tests.helpers.timeouts import HANG_S, port_of, until
 from tests.helpers.webhook import webhook
-from torchtitan_diloco.checkpoint.milestones import milestones
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.store.milestones import milestones
 
 pytestmark = [
     pytest.mark.real_processes,

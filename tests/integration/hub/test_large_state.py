@@ -19,7 +19,7 @@ import xxhash
 from harness.hub_islands import RUN, HubIsland
 from harness.threaded_run import serving
 from tests.helpers.timeouts import until
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage import tensor_files

@@ -13,9 +13,9 @@ from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.limits import TimeoutProtocol
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.net.auth_tokens import digest
-from torchtitan_diloco.net.http_body import CHUNK_LIMIT
-from torchtitan_diloco.net.http_server import HEADERS_LIMIT
+from torchtitan_diloco.net.http.body import CHUNK_LIMIT
+from torchtitan_diloco.net.http.server import HEADERS_LIMIT
+from torchtitan_diloco.net.tokens import digest
 
 TOKEN = "the-token-of-island-0"
 HEAD = (

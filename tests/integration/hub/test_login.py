@@ -13,9 +13,9 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import FAILURES, Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.net.auth_tokens import digest
-from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND
-from torchtitan_diloco.net.http_client import RUN as RUN_HEADER
+from torchtitan_diloco.net.http.client import EPOCH, INCARNATION, ISLAND
+from torchtitan_diloco.net.http.client import RUN as RUN_HEADER
+from torchtitan_diloco.net.tokens import digest
 
 TOKENS = {name: f"the-token-of-{name}" for name in ("island-0", "island-1", "operator", "reader")}
 

@@ -14,7 +14,7 @@ import httpx
 import psutil
 import pytest
 
-from torchtitan_diloco.net.tls import client_context
+from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.standalone import forward as program
 
 SCRIPT = Path(__file__).parents[3] / "scripts" / "login_forward.sh"

@@ -15,9 +15,9 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.net.auth_tokens import digest
-from torchtitan_diloco.preflight.network import network_rows
-from torchtitan_diloco.preflight.rows import Row
+from torchtitan_diloco.net.tokens import digest
+from torchtitan_diloco.workflows.check.preflight.network import network_rows
+from torchtitan_diloco.workflows.check.preflight.rows import Row
 
 LIMIT_S = 9.0
 TOKEN = "the-token-of-island-1"

@@ -23,7 +23,7 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.catch_up import LogReader
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.net import chunks
-from torchtitan_diloco.planning.timing import TCP_EFFICIENCY, apply_s
+from torchtitan_diloco.workflows.plan.timing import TCP_EFFICIENCY, apply_s
 
 PARAMETERS = 8_000_000
 """With fewer, the control messages would take much of the link."""

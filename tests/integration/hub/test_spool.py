@@ -20,7 +20,7 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.net import http_body
+from torchtitan_diloco.net.http import body
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -139,12 +139,12 @@ def kinds(folder: Path) -> set[str]:
 
 
 def test_compressed_records_reach_islands_over_http_and_a_spool(tmp_path, over_http, monkeypatch):
-    monkeypatch.setattr(http_body, "GZIP_FROM", 0)
-    before = http_body._compressed.cache_info().hits
+    monkeypatch.setattr(body, "GZIP_FROM", 0)
+    before = body._compressed.cache_info().hits
     with Run(tmp_path) as run:
         together([whole(island) for island in run.islands])
         assert lineages(run.islands) == {over_http}
-    assert http_body._compressed.cache_info().hits >= before + SLOTS
+    assert body._compressed.cache_info().hits >= before + SLOTS
 
 
 def test_files_that_come_damaged_are_set_aside_and_come_again(tmp_path, over_http):

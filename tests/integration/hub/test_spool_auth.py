@@ -19,7 +19,7 @@ from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.net.auth_tokens import digest
+from torchtitan_diloco.net.tokens import digest
 
 TOKENS = [f"the-token-of-island-{i}" for i in range(2)]
 

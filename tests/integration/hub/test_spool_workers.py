@@ -17,8 +17,8 @@ from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.process import PoolConfig
-from torchtitan_diloco.net.auth_tokens import read_tokens
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.tokens import read_tokens
 
 SIZES = (1000, 1_200_000)  # the second fragment's tensors have two chunks
 INT8 = CodecConfig(wire="int8", error_feedback=True)

@@ -13,7 +13,7 @@ from harness.hub_islands import HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import HubUnavailable, Resumable, UserError
 from torchtitan_diloco.hub.setup import certificates as issuing
-from torchtitan_diloco.net.tls import check_certificate, client_context
+from torchtitan_diloco.net.http.tls import check_certificate, client_context
 
 
 def island(url: str, ca_file: str, number: int = 0, **options: object) -> HubIsland:

@@ -7,7 +7,7 @@ from harness.hub_islands import HubIsland
 from tests.integration.hub.conftest import MakeHub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.workers.process import PoolConfig
-from torchtitan_diloco.outer.amendments import LR, MOMENTUM
+from torchtitan_diloco.outer.history.amendments import LR, MOMENTUM
 
 
 def digests(url: str, asked: dict) -> list[str]:

@@ -20,8 +20,8 @@ from tests.helpers.timed_command import TimedCommand
 from tests.helpers.timeouts import port_of
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.preflight import network
-from torchtitan_diloco.preflight.pair import ProbeListener
+from torchtitan_diloco.workflows.check.preflight import network
+from torchtitan_diloco.workflows.check.preflight.pair import ProbeListener
 
 pytestmark = pytest.mark.timed
 
@@ -179,7 +179,7 @@ def test_what_does_not_come_in_is_named_though_everything_goes_out(
     tmp_path: Path, lighthouse_port: int, comes: tuple[str, ...]
 ) -> None:
     """Island 1 says that it dials; of that only some arrives here."""
-    from torchtitan_diloco.preflight.pair import greet
+    from torchtitan_diloco.workflows.check.preflight.pair import greet
 
     post = ProbeListener(HOSTS[1], 0, "trial", 1)
     post.dials_until = time.monotonic() + 60

@@ -9,9 +9,9 @@ import pytest
 
 from torchtitan_diloco.cli.amend import main
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.observe.requests import asked
-from torchtitan_diloco.outer.amendments import adopt, at
+from torchtitan_diloco.outer.history.amendments import adopt, at
+from torchtitan_diloco.store.amendment_requests import asked
+from torchtitan_diloco.store.events import Trace
 
 FILE = """
 [job]

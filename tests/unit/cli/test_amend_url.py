@@ -11,10 +11,10 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.net.amendments import RemoteAmendments
-from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.observe.requests import ask
-from torchtitan_diloco.outer.amendments import LR_SCALE
+from torchtitan_diloco.net.tokens import digest
+from torchtitan_diloco.outer.history.amendments import LR_SCALE
+from torchtitan_diloco.store.amendment_requests import ask
 
 TOKENS = {name: f"the-token-of-{name}" for name in ("island-0", "reader", "operator")}
 

@@ -13,15 +13,15 @@ import pytest
 
 from tests.helpers import tiny
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco import configure, findings, train
+from torchtitan_diloco import configure, train
 from torchtitan_diloco.cli import dispatch, preflight, slurm
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.findings import checks
-from torchtitan_diloco.launcher import launch
-from torchtitan_diloco.observe.events import INCARNATION
-from torchtitan_diloco.preflight.rows import Probe, look
+from torchtitan_diloco.store.events import INCARNATION
+from torchtitan_diloco.workflows.check import checks, findings
+from torchtitan_diloco.workflows.check.preflight.rows import Probe, look
+from torchtitan_diloco.workflows.run import launch
 
 PROBE = findings.probe
 SOUND = """

@@ -20,8 +20,8 @@ from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.workers.pool import WorkerLost
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, WorkerServer, start_pool
-from torchtitan_diloco.net.auth_tokens import read_token, read_tokens
-from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
+from torchtitan_diloco.net.http.client import INCARNATION, ISLAND, RUN
+from torchtitan_diloco.net.tokens import read_token, read_tokens
 
 INIT = "init hub --host 127.0.0.1 --host localhost --name run --islands 2"
 

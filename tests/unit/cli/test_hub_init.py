@@ -14,10 +14,10 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import agreement, load_config
 from torchtitan_diloco.hub.setup import unit
 from torchtitan_diloco.hub.setup.certificates import Identity
-from torchtitan_diloco.hub.storage.ownership import claim
-from torchtitan_diloco.net.auth_tokens import require_files
-from torchtitan_diloco.net.tls import check_certificate
-from torchtitan_diloco.sites.network import sites_of
+from torchtitan_diloco.net.http.tls import check_certificate
+from torchtitan_diloco.net.tokens import require_files
+from torchtitan_diloco.slurm.sites.requirements import sites_of
+from torchtitan_diloco.store.hub_state import claim
 
 HUB = '[hub]\nbind = "0.0.0.0:29520"\ncert = "hub.pem"\nkey = "hub.key"\ntokens = "tokens.toml"\n'
 RUN = f"""
@@ -285,7 +285,7 @@ def test_port_443_without_the_privilege_gets_a_remedy():
     if not shutil.which("unshare") or subprocess.run([*unprivileged, "true"], capture_output=True).returncode:
         pytest.skip("a network namespace needs root, unshare and setpriv")
     edit("29520", "443")
-    script = "from torchtitan_diloco import cli, listening; cli.dispatch(['hub', 'init', 'run.toml'])"
+    script = "from torchtitan_diloco import cli; from torchtitan_diloco.util import listening; cli.dispatch(['hub', 'init', 'run.toml'])"
     script += "; listening.bind('127.0.0.1', 443)"
     environment = {**os.environ, "PYTHONPATH": str(Path(unit.__file__).parents[3])}
     done = subprocess.run(

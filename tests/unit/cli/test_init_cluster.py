@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco import findings
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import RECIPES
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.parsing.toml_lines import key_lines
+from torchtitan_diloco.config.parsing.toml_text import key_lines
 from torchtitan_diloco.config.schema.fields import items
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
-from torchtitan_diloco.sites.load import site_names
-from torchtitan_diloco.starting.cluster import contents
-from torchtitan_diloco.starting.draft import Draft
-from torchtitan_diloco.starting.inputs import Inputs
+from torchtitan_diloco.slurm.sites.profiles import site_names
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.init.cluster import contents
+from torchtitan_diloco.workflows.init.draft import Draft
+from torchtitan_diloco.workflows.init.inputs import Inputs
 
 WAN = "--wan 1Gbit,25ms"
 USERS_PATHS = re.compile(r"assets/hf/|data/corpus-|is a placeholder")

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.helpers.weight_folders import add_weights
-from torchtitan_diloco import api, findings
+from torchtitan_diloco import api
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import recipes
@@ -22,7 +22,8 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.validation.tuning import interval_notes
 from torchtitan_diloco.data.reading.run_sources import open_sources
 from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
-from torchtitan_diloco.starting import memory
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.init import memory
 
 with gzip.open(resolve("bundled:kjv"), "rt") as bible:
     ENGLISH = bible.read(4000)

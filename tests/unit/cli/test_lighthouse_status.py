@@ -12,8 +12,8 @@ from harness.event_logs import EventLog
 from harness.ports import free_port
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
-from torchtitan_diloco.net.run_marks import Mark, name_digest, spell
-from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.net.marks import Mark, name_digest, spell
+from torchtitan_diloco.store.events import Trace
 
 RUN = """
 training = {{ tokens = 9000 }}

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from tests.helpers.timeouts import HANG_S, until
-from torchtitan_diloco.process import LAUNCHER_PID
+from torchtitan_diloco.util.process import LAUNCHER_PID
 
 PARENT = """
 import subprocess, sys, time
@@ -20,7 +20,7 @@ time.sleep(60)
 """
 CHILD = """
 import signal
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.util.process import die_with_parent
 {ignore}
 die_with_parent()
 open({ready!r}, "w").close()
@@ -58,7 +58,7 @@ def test_a_process_whose_launcher_is_gone_before_it_looks_ends_itself(tmp_path: 
 
 
 def test_a_process_whose_launcher_is_an_ancestor_lives_on() -> None:
-    code = "from torchtitan_diloco.process import die_with_parent; die_with_parent()"
+    code = "from torchtitan_diloco.util.process import die_with_parent; die_with_parent()"
     environment = {**os.environ, LAUNCHER_PID: str(os.getppid())}
     assert (
         subprocess.run([sys.executable, "-c", code], env=environment, timeout=HANG_S, check=False).returncode

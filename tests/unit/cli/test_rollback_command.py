@@ -7,23 +7,23 @@ from functools import partial
 import pytest
 
 from tests.unit.outer.test_rollback_ranking import after
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.checkpoint.outer import OuterParts
-from torchtitan_diloco.checkpoint.rollbacks import discard, newest_request, request_for_load_step, snapshots
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.export.checkpoints import newest
-from torchtitan_diloco.net.rollbacks import Target
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.observe.requests import ask, asked, note_offered, withdraw_undone
-from torchtitan_diloco.observe.rollback_requests import News, store_news
+from torchtitan_diloco.net.hub_commands import Target
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
-from torchtitan_diloco.outer.amendment_requests import new_request_id
-from torchtitan_diloco.outer.amendments import LR_SCALE
-from torchtitan_diloco.outer.rollback import Rollback
-from torchtitan_diloco.semi_sync.rollback import RollbackRequests
+from torchtitan_diloco.outer.history.amendment_requests import new_request_id
+from torchtitan_diloco.outer.history.amendments import LR_SCALE
+from torchtitan_diloco.outer.history.rollback import Rollback
+from torchtitan_diloco.semi_sync.entry.rollback import RollbackRequests
+from torchtitan_diloco.store.amendment_requests import ask, asked, note_offered, withdraw_undone
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.outer_state import OuterParts
+from torchtitan_diloco.store.rollback_requests import News, store_news
+from torchtitan_diloco.store.rollbacks import discard, newest_request, request_for_load_step, snapshots
+from torchtitan_diloco.workflows.export.checkpoints import newest
 
 
 def train(run, island, slots, every=4, method="diloco"):

@@ -9,10 +9,10 @@ import pytest
 
 from torchtitan_diloco.cli import dispatch, selftest
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.selftest import checks
-from torchtitan_diloco.selftest.trial import CheckFailed, Trial
-from torchtitan_diloco.sites.load import site_names
+from torchtitan_diloco.slurm.sites.profiles import site_names
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.workflows.run.selftest import checks
+from torchtitan_diloco.workflows.run.selftest.trial import CheckFailed, Trial
 
 RECIPE = Path(__file__).parents[3] / "train_configs/14b_decoupled.toml"
 

@@ -9,7 +9,7 @@ from tests.helpers.doc_pages import blocks
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import init, validate
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.planning import epochs
+from torchtitan_diloco.workflows.plan import shares
 
 FILES = {
     **init.recipes(),
@@ -42,7 +42,7 @@ def load(tmp_path, monkeypatch):
 @pytest.mark.parametrize("name", FILES)
 def test_validate_has_no_warning_or_note(name, load, monkeypatch):
     if "bundled:kjv" in FILES[name]:
-        monkeypatch.setattr(epochs, "training_tokens", lambda sequences, config: BUNDLED_TOKENS)
+        monkeypatch.setattr(shares, "training_tokens", lambda sequences, config: BUNDLED_TOKENS)
     lines = [str(line) for line in validate.remarks(load(name))]
     remarks = [line for line in lines if line.startswith(("warning:", "note:"))]
     keys = [line.split()[1] for line in remarks if not USER_SUPPLIED.search(line)]

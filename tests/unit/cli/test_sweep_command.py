@@ -14,8 +14,8 @@ from tests.helpers.sweeps import quiet_dependencies, write_run
 from torchtitan_diloco.cli import init, sweep
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.folder import RunFolder
-from torchtitan_diloco.sweep import trials
+from torchtitan_diloco.workflows.run.folder import RunFolder
+from torchtitan_diloco.workflows.run.sweep import trials
 
 FOLDER = Path("outputs/quickstart.sweep")
 RATES = "semi_sync.outer.lr"

@@ -15,18 +15,18 @@ from unittest import mock
 import msgspec
 
 from tests.unit.compat import scenario
-from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.cli import run
 from torchtitan_diloco.hub.storage.result_log import ResultLog
 from torchtitan_diloco.island.fault_injection import poison
-from torchtitan_diloco.launcher.command import Launch, torchrun_command
-from torchtitan_diloco.launcher.launch import Dependencies
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.summary.stored import load_reports
-from torchtitan_diloco.observe.tape import read_script, read_tape
 from torchtitan_diloco.observe.wandb_run import WandbWriter
 from torchtitan_diloco.slurm import compile_cache
+from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.tape import read_script, read_tape
 from torchtitan_diloco.train import import_trainer, main
+from torchtitan_diloco.workflows.run.command import Launch, torchrun_command
+from torchtitan_diloco.workflows.run.launch import Dependencies
 
 STOP, STEPS = 10, 24
 _PAIR = f"--semi_sync.num_islands 2 --training.steps {STEPS} --checkpoint.interval 100"

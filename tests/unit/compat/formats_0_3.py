@@ -11,18 +11,18 @@ from unittest import mock
 import msgspec
 
 from tests.unit.compat import formats, scenario
-from torchtitan_diloco.checkpoint.milestones import milestones
-from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.cli import dispatch, sweep
 from torchtitan_diloco.hub.storage.gossip_progress import GossipProgress
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.stored import load_hub_report
+from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedProgress
-from torchtitan_diloco.semi_sync.token_account import TokenAccount
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.milestones import milestones
+from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.rollback_requests import requested_rollbacks
 
 _STOPPED = "--training.steps 16 --checkpoint.interval 100 --milestones.interval 8"
 RUNS = {

@@ -16,19 +16,19 @@ import msgspec
 import torch
 
 from tests.unit.compat import formats, scenario
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.stored_defaults import trained_config
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.net.alert_push import AlertPush
-from torchtitan_diloco.net.auth_tokens import read_token, read_token_table
+from torchtitan_diloco.net.alerts import AlertPush
+from torchtitan_diloco.net.tokens import read_token, read_token_table
 from torchtitan_diloco.observe.metric_history import MetricHistory
 from torchtitan_diloco.observe.summary.stored import load_hub_state
-from torchtitan_diloco.observe.tape import has_fused_rda, read_script, read_tape
 from torchtitan_diloco.slurm import progress
 from torchtitan_diloco.store.folder import StepPaths
+from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.store.tape import has_fused_rda, read_script, read_tape
 
 ADAPTIVE = (
     "--semi_sync.num_islands 2 --training.steps 24 --checkpoint.interval 100 --milestones.interval 8 "

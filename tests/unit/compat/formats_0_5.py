@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 
 from tests.unit.compat import formats, scenario
-from torchtitan_diloco.checkpoint.model_record import BOS, ModelRecord
 from torchtitan_diloco.config.schema.run import DataSource
 from torchtitan_diloco.data.reading.samples import source_digest
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import HUB, read_state
 from torchtitan_diloco.slurm import progress
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.model_record import BOS, ModelRecord
 
 SOURCES = ("token-files", "token-files/part-*.npy")
 RUNS = {

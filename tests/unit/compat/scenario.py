@@ -18,8 +18,6 @@ from unittest import mock
 import numpy as np
 import torch
 
-from torchtitan_diloco.checkpoint.commit_marker import broken, read_marker
-from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.auditing.run_audit import audit_run
@@ -29,12 +27,14 @@ from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.island.parameters import canonical_tensors
-from torchtitan_diloco.launcher.folder import RunFolder
-from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.spool_files import Inbox, folders
+from torchtitan_diloco.net.tokens import digest
 from torchtitan_diloco.observe.reading import EventTail, read_island, read_state
+from torchtitan_diloco.store.commit_marker import broken, read_marker
+from torchtitan_diloco.store.outer_state import read_outer
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.train import import_trainer, main
+from torchtitan_diloco.workflows.run.folder import RunFolder
 
 RUN = Path("outputs/tiny")
 ISLAND = RUN / "island-0"

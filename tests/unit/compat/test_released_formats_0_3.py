@@ -9,7 +9,7 @@ import pytest
 from tests.unit.compat import formats_0_3
 from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
-from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
+from torchtitan_diloco.store.migrations.settings import migrate_terms
 
 
 @pytest.fixture(autouse=True, params=newest_is_quick(RELEASES[2:]))

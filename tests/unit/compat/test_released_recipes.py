@@ -15,10 +15,10 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.fields import as_data, items
 from torchtitan_diloco.config.validation import consistency
-from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.starting import length
+from torchtitan_diloco.outer.history.amendments import differences
 from torchtitan_diloco.store.migrations.defaults import defaults_of
+from torchtitan_diloco.workflows.init import length
 
 WITH_API = RELEASES[5:]
 FROZEN = RELEASES[6:]

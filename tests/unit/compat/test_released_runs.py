@@ -16,22 +16,22 @@ from tests.helpers.timeouts import until
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from torchtitan_diloco.api.repeats import is_trained
-from torchtitan_diloco.checkpoint.milestones import holds_final_model
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.exchange.transport import register_transport
-from torchtitan_diloco.findings.stored_run import run_findings
-from torchtitan_diloco.launcher.folder import RunFolder
-from torchtitan_diloco.launcher.launch import prepare_data
-from torchtitan_diloco.launcher.resume import Plan, decide, require_same_data
-from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
 from torchtitan_diloco.net.spool_files import Inbox, Message, Outbox
+from torchtitan_diloco.net.tokens import digest
 from torchtitan_diloco.outer.codec.registry import register_codec
 from torchtitan_diloco.outer.optim.registry import register_outer_optimizer
 from torchtitan_diloco.outer.registry import Registry, add
 from torchtitan_diloco.semi_sync.base import register_semi_sync
-from torchtitan_diloco.store.migrations.hub_terms import migrate_terms
+from torchtitan_diloco.store.migrations.settings import migrate_terms
+from torchtitan_diloco.store.milestones import holds_final_model
+from torchtitan_diloco.workflows.check.stored_run import run_findings
+from torchtitan_diloco.workflows.run.folder import RunFolder
+from torchtitan_diloco.workflows.run.launch import prepare_data
+from torchtitan_diloco.workflows.run.resume import Plan, decide, require_same_data
 
 TRAINING_TOLERANCE = 3e-3
 """Kernels round differently from one processor to another. One inner step moves a parameter by about 2e-2."""

@@ -9,7 +9,7 @@ import tomli_w
 from tests.helpers.config_errors import problems
 from tests.helpers.light_cli import validate
 from torchtitan_diloco.config.load import ConfigError, load_config
-from torchtitan_diloco.config.schema.legacy import HARMLESS, RETIRED
+from torchtitan_diloco.config.parsing.titan_02 import HARMLESS, RETIRED
 
 ONE_MISTAKE = {
     "typo in a key": (

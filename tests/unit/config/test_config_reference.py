@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.config.reference import field_docs, page
-from torchtitan_diloco.config.schema.fields import keys, kinds, sections
-from torchtitan_diloco.config.schema.legacy import (
+from torchtitan_diloco.config.parsing.titan_02 import (
     FAULT_TOLERANCE_MOVED,
     FAULT_TOLERANCE_RETIRED,
     MOVED,
     RETIRED,
 )
+from torchtitan_diloco.config.reference import field_docs, page
+from torchtitan_diloco.config.schema.fields import keys, kinds, sections
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "config.md"

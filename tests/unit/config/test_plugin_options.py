@@ -10,8 +10,8 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import ConfigError, agreement, load_config, to_toml
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.outer.registry import EXTENSIBLE, OUTER, TRANSPORT
-from torchtitan_diloco.planning import resources
-from torchtitan_diloco.sweep.grid import read_arms
+from torchtitan_diloco.workflows.plan import resources
+from torchtitan_diloco.workflows.run.sweep.grid import read_arms
 
 QUICKSTART = REPO / "train_configs" / "quickstart.toml"
 MUON = ("--semi_sync.outer.name", "muon")

@@ -13,10 +13,10 @@ from torchtitan_diloco.config.load import load_again, load_config, to_toml
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.reading.run_sources import open_sources
-from torchtitan_diloco.launcher import launch
-from torchtitan_diloco.launcher.folder import DataIdentity, RunFolder, run_record
 from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.store.migrations.defaults import edition_1
+from torchtitan_diloco.workflows.run import launch
+from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder, run_record
 
 FILE = """
 model = { name = "llama3", n_layers = 1, dim = 16, n_heads = 2, n_kv_heads = 2, ffn_dim = 32 }

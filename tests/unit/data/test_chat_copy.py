@@ -4,7 +4,7 @@ from pathlib import Path
 from unittest import mock
 
 from torchtitan_diloco.data.reading import chat
-from torchtitan_diloco.observe.events import INCARNATION
+from torchtitan_diloco.store.events import INCARNATION
 
 
 def copy_of(file: Path, job: str, rank: int) -> Path:

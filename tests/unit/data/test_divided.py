@@ -16,7 +16,6 @@ from tests.helpers.divided_corpora import (
     write_token_files,
 )
 from tests.helpers.token_files import write_folder
-from torchtitan_diloco import findings
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.auditing.audit import Account, audit
@@ -27,7 +26,8 @@ from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.data.reading.streams import Part, Picks, Source, ids_of
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.sites.transfer import Files
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.init.transfer import Files
 
 pytestmark = pytest.mark.slow
 

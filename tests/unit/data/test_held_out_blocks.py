@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from tests.helpers.hub_requests import Talker, a_hub, a_run, commit
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.identity import HELD_OUT_FROM
+from torchtitan_diloco.store.model_record import ModelRecord
 
 
 class Numbers:

@@ -12,7 +12,7 @@ from torchtitan_diloco.data.auditing import history
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
+from torchtitan_diloco.semi_sync.data.assignment import DataAssignment
 
 SOURCE = source("a", 100, shards=1)
 STREAM = f"{SOURCE.name}/0"

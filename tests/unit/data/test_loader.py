@@ -16,9 +16,9 @@ from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.order import permute
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.data_assignment import share_of
+from torchtitan_diloco.outer.samples.assignment import share_of
 from torchtitan_diloco.titan.api import BaseDataLoader
-from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 
 SEQ_LEN, BATCH = 8, 3
 

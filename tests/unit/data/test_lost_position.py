@@ -10,8 +10,8 @@ from tests.helpers.checkpointed_island import train
 from tests.helpers.documents import numbered_documents
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.titan import dataloader
-from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.loaders import dataloader
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 

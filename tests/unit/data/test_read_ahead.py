@@ -8,13 +8,13 @@ import pytest
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.data.reading.joined import read_mixed
+from torchtitan_diloco.data.joined import read_mixed
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.read_ahead import ReadAhead
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.errors import Absent
-from torchtitan_diloco.outer.leases import END, LeaseName
+from torchtitan_diloco.outer.samples.leases import END, LeaseName
 
 ISLAND_BATCH, FIRST, COUNT, PER_STEP = 6, 2, 2, 3
 SOURCES = [Source.cut(digit * 64, 101, shards=4, seed=1, weight=int(digit)) for digit in "12"]

@@ -17,8 +17,8 @@ from torchtitan_diloco.data.reading.framing import IGNORED, reframed, trains_wit
 from torchtitan_diloco.data.reading.run_sources import open_sources
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.findings.inputs import overlap_warnings
-from torchtitan_diloco.planning.epochs import estimated_island_tokens, source_uses
+from torchtitan_diloco.workflows.check.inputs import overlap_warnings
+from torchtitan_diloco.workflows.plan.shares import estimated_island_tokens, source_uses
 
 SEQ_LEN = 8
 

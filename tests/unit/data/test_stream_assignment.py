@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from tests.helpers.schedules import source
 from torchtitan_diloco.data.reading.mixture import Mixture
-from torchtitan_diloco.outer.data_assignment import (
+from torchtitan_diloco.outer.quorum import Header, select_participants
+from torchtitan_diloco.outer.samples.assignment import (
     compact,
     expand,
     lasting_share,
@@ -18,7 +19,6 @@ from torchtitan_diloco.outer.data_assignment import (
     split,
     stream,
 )
-from torchtitan_diloco.outer.quorum import Header, select_participants
 
 HOLDS = {"a": "0-63"}
 

@@ -22,7 +22,7 @@ from torchtitan_diloco.data.reading.held_out import source_names
 from torchtitan_diloco.data.reading.samples import is_verified, open_samples, require_embeddings
 from torchtitan_diloco.data.tokens import file_list, source, vocabulary
 from torchtitan_diloco.errors import Absent, UserError
-from torchtitan_diloco.sites.transfer import Files
+from torchtitan_diloco.workflows.init.transfer import Files
 
 SEQ_LEN = 8
 

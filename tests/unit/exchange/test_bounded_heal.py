@@ -6,15 +6,15 @@ import numpy as np
 import pytest
 import torch
 
-from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import TensorSpec, balanced
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState, StateStorage
-from torchtitan_diloco.semi_sync.forks import join_preserving_fork
+from torchtitan_diloco.semi_sync.entry.histories import join_preserving_fork
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.outer_state import read_outer
 
 SIZE = 1 << 18
 FRAGMENTS = balanced([TensorSpec(name, (SIZE,), torch.float32) for name in "abcd"], 4)

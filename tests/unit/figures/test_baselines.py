@@ -6,7 +6,7 @@ from benchmarks import fault_goodput, gossip_utilization, method_loss, slow_link
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.campaign.arms import SEARCH, SHARE, STOCK, Campaign
 from torchtitan_diloco.config.load import load_config, take_config_file
-from torchtitan_diloco.config.schema.outer import CodecConfig, OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, OuterConfig
 
 
 def from_words(words):

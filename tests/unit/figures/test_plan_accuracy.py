@@ -12,7 +12,7 @@ from benchmarks.goodput_fit import PAPER
 from benchmarks.plan_accuracy import cases, scenario
 from harness.releases import REPO
 from torchtitan_diloco.cli import plan
-from torchtitan_diloco.planning.timing import predict
+from torchtitan_diloco.workflows.plan.timing import predict
 
 
 def test_diloco_predictions_are_within_a_tenth_of_the_measurements():

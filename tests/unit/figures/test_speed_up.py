@@ -17,10 +17,10 @@ from harness.settings import recipe_tables
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.planning.link import parse_link
-from torchtitan_diloco.planning.scenario import build_scenario
-from torchtitan_diloco.planning.timing import TCP_EFFICIENCY, predict
-from torchtitan_diloco.sweep.grid import flatten
+from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.workflows.plan.scenario import build_scenario
+from torchtitan_diloco.workflows.plan.timing import TCP_EFFICIENCY, predict
+from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 WORTH = {"ours": 1.9, "alone": 1.0}
 

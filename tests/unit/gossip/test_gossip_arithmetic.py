@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tests.helpers.gossip import H, config_of, inner_step, islands_of, run_all
-from torchtitan_diloco.config.schema.outer import CodecConfig, OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, OuterConfig
 from torchtitan_diloco.exchange.gossip import average
 from torchtitan_diloco.outer.gossip import pair_of
 

@@ -10,9 +10,9 @@ from torchtitan_diloco.exchange.gossip.relay import RelayMailbox
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
+from torchtitan_diloco.net.tokens import digest
 from torchtitan_diloco.outer.quorum import Member
 
 A, B = Member(0, "a"), Member(1, "a")

@@ -16,7 +16,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.runtime import in_background
+from torchtitan_diloco.util.runtime import in_background
 
 
 def account(island):

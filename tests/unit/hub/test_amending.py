@@ -9,7 +9,7 @@ from tests.helpers.hub_requests import Talker, a_hub, a_run, commit, merge, spec
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.outer.amendments import LR, SYNC_EVERY, Amendment
+from torchtitan_diloco.outer.history.amendments import LR, SYNC_EVERY, Amendment
 from torchtitan_diloco.outer.quorum import Header
 
 ASKED = {"1-a": {SYNC_EVERY: [4, 2000], LR: [0.7, 0.1]}}

@@ -8,11 +8,10 @@ from tests.helpers.hub_requests import a_hub, a_run, commit, merge
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core import amendment_queue
 from torchtitan_diloco.hub.health import HubHealth
-from torchtitan_diloco.hub.storage.ownership import claim
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.outer.amendments import (
+from torchtitan_diloco.outer.history.amendments import (
     LR,
     LR_SCALE,
     MOMENTUM,
@@ -22,7 +21,8 @@ from torchtitan_diloco.outer.amendments import (
     Amendment,
     at,
 )
-from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
+from torchtitan_diloco.outer.history.rollback import rollbacks_of, rolled_back
+from torchtitan_diloco.store.hub_state import claim
 
 
 def request(hub, changes, name="1"):

@@ -7,9 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.helpers.hub_requests import Clock, Talker, a_run, commit
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.export.checkpoints import newest
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
@@ -17,6 +15,8 @@ from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.observe.summary.model import HubState
 from torchtitan_diloco.observe.summary.stored import save_hub_state
 from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.workflows.export.checkpoints import newest
 
 
 def serve(folder, slots=None, interval=8):

@@ -17,8 +17,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.launcher import server as local
 from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.workflows.run import server as local
 
 SENTENCE = (
     r"^hub\.dir: cannot write .*: the disk is full; free some space or set hub\.dir to a writable folder$"

@@ -20,10 +20,10 @@ from torchtitan_diloco.hub.health import NOTICE_S, HubHealth
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.setup.certificates import issue, new_authority
 from torchtitan_diloco.net.reports import RemoteRun
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.store.events import Trace
 
 
 def test_a_certificate_is_an_alert_from_two_weeks_before_its_end_until_it_is_renewed(tmp_path):

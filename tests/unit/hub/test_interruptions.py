@@ -14,8 +14,8 @@ from torchtitan_diloco.hub.core.state_transfer import UNREAD_S
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.net.auth_tokens import TokenFile, digest
 from torchtitan_diloco.net.chunks import CHUNK_S
+from torchtitan_diloco.net.tokens import TokenFile, digest
 from torchtitan_diloco.slurm.decide import tell_hub
 
 

@@ -8,8 +8,8 @@ from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher import server
-from torchtitan_diloco.launcher.rendezvous import rendezvous_of
+from torchtitan_diloco.workflows.run import server
+from torchtitan_diloco.workflows.run.rendezvous import rendezvous_of
 
 
 def test_it_uses_neither_certificate_nor_tokens(tmp_path: Path) -> None:

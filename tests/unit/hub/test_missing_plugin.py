@@ -14,7 +14,7 @@ from harness.hub_islands import RUN, fragments_of, settings_of
 from harness.threaded_run import serving
 from tests.helpers.lone_island import island_at, state_files
 from tests.helpers.plugins import FILES, scratch_packages
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.store import FileStore, Snapshot
 from torchtitan_diloco.hub.workers.pool import WorkerPool

@@ -10,9 +10,9 @@ from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
-from torchtitan_diloco.hub.pings import Pings
-from torchtitan_diloco.launcher import server
+from torchtitan_diloco.net.pings import Pings
 from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.workflows.run import server
 
 
 @pytest.fixture

@@ -5,10 +5,10 @@ from contextlib import closing
 from types import SimpleNamespace
 from unittest import mock
 
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.hub.core.record_upload import RecordUploads
 from torchtitan_diloco.hub.storage.store import NoStore
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.store.model_record import ModelRecord
 
 
 def test_a_record_is_unpacked_in_another_thread_before_the_reply():

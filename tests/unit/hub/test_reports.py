@@ -25,16 +25,16 @@ from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.spool_folders import SpoolFolders
-from torchtitan_diloco.net.auth_tokens import digest
-from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
+from torchtitan_diloco.net.http.client import INCARNATION, ISLAND, RUN
 from torchtitan_diloco.net.inbox import Inbox, Status
 from torchtitan_diloco.net.reports import RemoteRun, report_folder
-from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.net.tokens import digest
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.slurm.decide import tell_hub
 from torchtitan_diloco.slurm.supervisor import CRASHED
+from torchtitan_diloco.store.events import Trace
 
 TOKENS = {name: f"the-token-of-{name}" for name in ("island-0", "island-1", "reader", "operator")}
 

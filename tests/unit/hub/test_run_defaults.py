@@ -14,8 +14,8 @@ from harness.hub_islands import RUN
 from harness.threaded_run import serving
 from tests.helpers.lone_island import island_at
 from tests.helpers.timeouts import HANG_S, until
-from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.errors import OtherDefaults
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.server import HubServer

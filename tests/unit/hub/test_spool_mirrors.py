@@ -12,14 +12,14 @@ from tests.helpers.timeouts import until
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import HubConfig, MirrorConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub import reports, spool_mirrors
+from torchtitan_diloco.hub import reports, spool_sites
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.spool_mirrors import Mirrors, spool_of
-from torchtitan_diloco.launcher import server
+from torchtitan_diloco.hub.spool_sites import Mirrors, spool_of
 from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.standalone import mirror
 from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.workflows.run import server
 
 needs_rsync = pytest.mark.skipif(
     not shutil.which("rsync"), reason="rsync is not installed (.ci/run installs it)"
@@ -89,7 +89,7 @@ def test_a_long_outage_is_an_alert_until_it_ends(tmp_path, monkeypatch):
 @pytest.mark.ci
 @pytest.mark.real_processes
 def test_the_hub_waits_for_another_mirror_restarts_its_own_and_stops_it(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(spool_mirrors, "RESTART_S", 0.05)
+    monkeypatch.setattr(spool_sites, "RESTART_S", 0.05)
     site = tmp_path / "a site; $(x)"
     (site / "up" / "run").mkdir(parents=True)
     mirrors = Mirrors(HubConfig(mirrors=[MirrorConfig(remote=str(site), every_s=0.05)]), tmp_path)

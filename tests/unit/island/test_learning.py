@@ -8,8 +8,8 @@ from torch import nn
 
 from torchtitan_diloco.errors import NotLearning
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.island.learning import LearningCheck
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.island.step_checks import LearningCheck
 
 H = 10
 Fault = Callable[[int, torch.optim.Optimizer], object]

@@ -27,8 +27,8 @@ from torchtitan_diloco.outer.sharded import (
     read_bytes,
     visit_bytes,
 )
-from torchtitan_diloco.runtime import in_background
 from torchtitan_diloco.semi_sync.gateways.checksum import ShardedChecksum
+from torchtitan_diloco.util.runtime import in_background
 
 SIZE = 7
 """Rank 4 passes calls on to ranks 5 and 6."""

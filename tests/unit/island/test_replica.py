@@ -13,7 +13,7 @@ from torchtitan.components.loss import ChunkedLossWrapper
 
 from tests.helpers import tiny
 from torchtitan_diloco.island.replica import Replica, combine
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
 
 
 def make_model(seed: int = 0) -> nn.Sequential:

@@ -11,8 +11,8 @@ from tests.helpers.timeouts import HANG_S, until
 from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
-from torchtitan_diloco.net import alert_push
-from torchtitan_diloco.net.alert_push import RELEARN_S, AlertPush
+from torchtitan_diloco.net import alerts as alert_push
+from torchtitan_diloco.net.alerts import RELEARN_S, AlertPush
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.summary.model import HubReport, HubState, IslandReport, Run, Summary
 from torchtitan_diloco.observe.views.alerts import Alert

@@ -8,7 +8,7 @@ import pytest
 from tests.helpers.timeouts import until
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hedging import Hedge
+from torchtitan_diloco.net.http.hedging import Hedge
 
 LONG = 30.0
 

@@ -17,7 +17,7 @@ import pytest
 
 from tests.helpers.garbage_collector import gc_disabled
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.net import http_client
+from torchtitan_diloco.net.http import client as http_client
 
 BODY = 16 << 20  # bytes, several times what the kernel takes at once
 
@@ -160,7 +160,7 @@ import http.client, httpcore, httpx
 modules = http.client, httpcore, httpx
 owners = [*modules, *(value for module in modules for value in vars(module).values() if isinstance(value, type))]
 before = [dict(vars(owner)) for owner in owners]
-import torchtitan_diloco.net.http_client
+import torchtitan_diloco.net.http.client
 changed = [(owner, name) for owner, old in zip(owners, before) for name in old if vars(owner)[name] is not old[name]]
 assert not changed, changed
 """

@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from torchtitan_diloco.net import http_server
+from torchtitan_diloco.net.http import server as http_server
 
 
 def test_only_open_connections_count_towards_the_limit(monkeypatch, caplog):

@@ -8,7 +8,7 @@ import pytest
 from torchtitan_diloco import __version__
 from torchtitan_diloco.net import hub_protocol as p
 from torchtitan_diloco.outer.receipts import Receipts
-from torchtitan_diloco.outer.schema import convert
+from torchtitan_diloco.util.schema import convert
 
 RECEIPTS = Receipts(0, ())
 OFFER = {"settled": True, "key": "k", "state": {}, "tensors": ["anchor.0"], "step": 3, "present": [0]}

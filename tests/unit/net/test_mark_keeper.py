@@ -7,7 +7,7 @@ import pytest
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.net import mark_keeper
 from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
-from torchtitan_diloco.net.run_marks import Mark, name_digest, parse, spell
+from torchtitan_diloco.net.marks import Mark, name_digest, parse, spell
 from torchtitan_diloco.store.folder import RunPaths
 
 NAME = name_digest("run")

@@ -12,8 +12,8 @@ from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.net import reachability
-from torchtitan_diloco.observe.events import write_json
-from torchtitan_diloco.process import LAUNCHER_PID
+from torchtitan_diloco.store.events import write_json
+from torchtitan_diloco.util.process import LAUNCHER_PID
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs" / "quickstart.toml"
 

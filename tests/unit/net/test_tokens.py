@@ -16,16 +16,16 @@ from torchtitan_diloco.errors import WrongToken
 from torchtitan_diloco.exchange.collectives import Unproven
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer, PeerClient
 from torchtitan_diloco.exchange.gloo.process_group import IslandGroupGloo
-from torchtitan_diloco.exchange.gossip.direct import DirectMailbox
+from torchtitan_diloco.exchange.gossip.remote import DirectMailbox
 from torchtitan_diloco.net import account_tokens
 from torchtitan_diloco.net.account_tokens import create_token
-from torchtitan_diloco.net.auth_tokens import OWNER, TokenFile, account_digests, read_token
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF, HubAuth, server_proof
+from torchtitan_diloco.net.http.hub_auth import CHALLENGE, PROOF, HubAuth, server_proof
 from torchtitan_diloco.net.inbox import Status
+from torchtitan_diloco.net.marks import Mark, marks_of_run, name_digest, of_token, parse, spell
 from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.net.run_marks import Mark, marks_of_run, name_digest, of_token, parse, spell
 from torchtitan_diloco.net.tcp_store import serve_store
+from torchtitan_diloco.net.tokens import OWNER, TokenFile, account_digests, read_token
 from torchtitan_diloco.outer.quorum import Member
 
 OTHER = RunKey(b"of a colleague")

@@ -10,7 +10,7 @@ import pytest
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.http_client import make_client
+from torchtitan_diloco.net.http.client import make_client
 
 HUB = "http://hub.test:29520"
 

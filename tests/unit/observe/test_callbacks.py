@@ -5,14 +5,15 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco import api, findings
+from torchtitan_diloco import api
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.config.load import agreement
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.sweep.trials import settings_digest
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.run.sweep.trials import settings_digest
 
 HOOKS = """
 import os, signal, threading

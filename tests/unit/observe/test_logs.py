@@ -5,7 +5,7 @@ import logging
 import httpx
 import pytest
 
-from torchtitan_diloco.observe.logs import hush_clients
+from torchtitan_diloco.util.logs import hush_clients
 
 
 def test_requests_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -7,7 +7,7 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.dashboard import RunCharts
-from torchtitan_diloco.observe.views.loss_checks import diverged_held_out, diverged_training, rising_held_out
+from torchtitan_diloco.observe.views.losses import diverged_held_out, diverged_training, rising_held_out
 
 
 def validated(log: EventLog, web: float, junk: float) -> EventLog:

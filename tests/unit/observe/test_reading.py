@@ -9,7 +9,6 @@ import pytest
 from harness.event_logs import EventLog
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.observe import reading
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import (
     EventTail,
     IslandFigures,
@@ -19,6 +18,7 @@ from torchtitan_diloco.observe.reading import (
     read_state,
 )
 from torchtitan_diloco.semi_sync.waiting import report
+from torchtitan_diloco.store.events import Trace
 
 
 def inner(step: int, t: float, loss: float = 1.0, incarnation: str = "a", **more: Any) -> dict[str, Any]:

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.data.auditing.ledger import Ledger, read_ledger
-from torchtitan_diloco.durable import Lines
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import EventTail, read_state
+from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.files import Lines
 
 TORN = '{"t": 1796098886.86537'
 

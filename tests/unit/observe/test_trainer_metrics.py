@@ -9,9 +9,9 @@ from harness.events import events
 from tests.helpers import islands, tiny
 from tests.helpers.event_schema import problems
 from torchtitan_diloco.config.schema.diloco import WalltimeConfig
-from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import EventTail, IslandFigures
 from torchtitan_diloco.observe.summary.folder import IslandLog
+from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.titan.api import MetricsProcessor
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.validation import IslandValidator

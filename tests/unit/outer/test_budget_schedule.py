@@ -8,7 +8,7 @@ import torch
 from harness.hub_islands import fragments_of
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState

@@ -6,11 +6,12 @@ import pytest
 import torch
 
 from harness.settings import run_config
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, MergeGroup, OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, MergeGroup, OuterConfig
 from torchtitan_diloco.config.validation.consistency import agreed_settings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.codec import registered
 from torchtitan_diloco.outer.delta import PseudoGradient
@@ -21,7 +22,6 @@ from torchtitan_diloco.outer.norms import square_norm_of_delta
 from torchtitan_diloco.outer.optim.registry import _OPTIMIZERS, register_outer_optimizer
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.semi_sync.compression import Compressor
 
 SHAPES = {"a_stat": (3,), "b": (70, 77), "c_stat": (9, 31), "d_stat": (), "e": (41, 53), "f_stat": (5,)}

@@ -10,7 +10,7 @@ import pytest
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.streams import Picks, Source, ids_of
 from torchtitan_diloco.exchange.gloo import state_transfer
-from torchtitan_diloco.outer.leases import (
+from torchtitan_diloco.outer.samples.leases import (
     LeaseName,
     Leases,
     Request,
@@ -18,7 +18,15 @@ from torchtitan_diloco.outer.leases import (
     parse_name,
     run_positions,
 )
-from torchtitan_diloco.outer.places import END, Block, Layout, Region, format_mask, parse_mask, periodic
+from torchtitan_diloco.outer.samples.places import (
+    END,
+    Block,
+    Layout,
+    Region,
+    format_mask,
+    parse_mask,
+    periodic,
+)
 
 
 def places(layout, block):

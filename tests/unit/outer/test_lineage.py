@@ -3,7 +3,7 @@
 import torch
 
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.lineage import KEPT, MARK, has_more, have_diverged, takes_precedence
+from torchtitan_diloco.outer.history.lineage import KEPT, MARK, has_more, have_diverged, takes_precedence
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState, combine

@@ -5,10 +5,10 @@ import torch
 
 from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer import lineage
-from torchtitan_diloco.outer.lineage import Fork, fork_between
+from torchtitan_diloco.outer.history import lineage
+from torchtitan_diloco.outer.history.lineage import Fork, fork_between
+from torchtitan_diloco.outer.history.origin import AWAITED, RANDOM, Origin, Takeover, origin_of
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.origin import AWAITED, RANDOM, Origin, Takeover, origin_of
 from torchtitan_diloco.outer.state import to_hold
 
 

@@ -10,17 +10,23 @@ from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.transport import LineageSuperseded
 from torchtitan_diloco.hub.core.recovery import later
 from torchtitan_diloco.net.state_key import state_key
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.outer.bootstrap import absent_leader
 from torchtitan_diloco.outer.description import FORMAT, parse_description
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.lineage import Head, have_diverged, is_superseded, is_too_old, takes_precedence
+from torchtitan_diloco.outer.history.bootstrap import absent_leader
+from torchtitan_diloco.outer.history.lineage import (
+    Head,
+    have_diverged,
+    is_superseded,
+    is_too_old,
+    takes_precedence,
+)
+from torchtitan_diloco.outer.history.rollback import generation_of, rollbacks_of, rolled_back, standing
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header, select_participants
-from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, rolled_back, standing
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult, combine, keeps_own, to_hold
-from torchtitan_diloco.semi_sync.forks import save_fork
+from torchtitan_diloco.semi_sync.entry.histories import save_fork
+from torchtitan_diloco.store.events import Trace
 
 CLOCK = SlotClock(4, 24)
 

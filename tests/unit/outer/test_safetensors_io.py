@@ -6,7 +6,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from torchtitan_diloco.outer import safetensors_io
+from torchtitan_diloco.outer import tensor_files
 
 VALUES = torch.arange(700_000, dtype=torch.float32)  # more than two pieces
 
@@ -23,16 +23,16 @@ def file(header: object, values: bytes) -> bytes:
 @pytest.mark.parametrize("size", [1, 7, 1 << 16])
 def test_what_is_written_is_a_safetensors_file_and_is_read_back_in_any_pieces(size):
     values = VALUES[: 1000 if size < 10 else None]
-    data = b"".join(safetensors_io.write("anchor.0", values))
-    assert len(data) == safetensors_io.length("anchor.0", values)
+    data = b"".join(tensor_files.write("anchor.0", values))
+    assert len(data) == tensor_files.length("anchor.0", values)
     assert torch.equal(safetensors.torch.load(data)["anchor.0"], values)
-    flat, length = safetensors_io.read("anchor.0", pieces(data, size))
+    flat, length = tensor_files.read("anchor.0", pieces(data, size))
     assert torch.equal(flat, values) and flat.dtype == values.dtype and length == len(data)
 
 
 def test_what_safetensors_writes_is_read():
     data = safetensors.torch.save({"momentum.1": VALUES})
-    assert torch.equal(safetensors_io.read("momentum.1", pieces(data, 1000))[0], VALUES)
+    assert torch.equal(tensor_files.read("momentum.1", pieces(data, 1000))[0], VALUES)
 
 
 ENTRY = {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}
@@ -57,4 +57,4 @@ ENTRY = {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}
 )
 def test_anything_else_is_refused(data, says):
     with pytest.raises(ValueError, match=says):
-        safetensors_io.read("a", pieces(data, 5))
+        tensor_files.read("a", pieces(data, 5))

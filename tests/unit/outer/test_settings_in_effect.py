@@ -6,17 +6,12 @@ import pytest
 
 from tests.helpers.gossip import Recorder
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.observe.requests import ask, ask_again, asked, take_back
-from torchtitan_diloco.outer.amendments import LR, LR_SCALE, TOKENS, WEIGHTS, Amendment, adopt
 from torchtitan_diloco.outer.budget import Budget, budgets_of
-from torchtitan_diloco.outer.settings_in_effect import (
-    repairs,
-    requests_of,
-    settings_in_effect,
-    with_pending,
-)
+from torchtitan_diloco.outer.history.amendments import LR, LR_SCALE, TOKENS, WEIGHTS, Amendment, adopt
+from torchtitan_diloco.outer.history.in_effect import repairs, requests_of, settings_in_effect, with_pending
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
+from torchtitan_diloco.store.amendment_requests import ask, ask_again, asked, take_back
 
 CLOCK = SlotClock(10, 1000, 1)
 OLDER = Amendment("1", 4, {LR_SCALE: [1.0, 0.5]})

@@ -5,7 +5,7 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchtitan_diloco.outer.amendments import SYNC_EVERY, Amendment
+from torchtitan_diloco.outer.history.amendments import SYNC_EVERY, Amendment
 from torchtitan_diloco.outer.slots import SlotClock, own_steps
 
 

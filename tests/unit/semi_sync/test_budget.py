@@ -8,9 +8,9 @@ from harness.sites import VirtualClient, virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from tests.helpers.leasing_sites import LeasingFleet
 from tests.unit.semi_sync.test_rollback import Run as RollbackRun
-from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.requests import ask
+from torchtitan_diloco.store.amendment_requests import ask
 
 H, BUDGET = 8, 100 * TOKENS + 1
 MODES = {

@@ -6,7 +6,7 @@ import pytest
 
 from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.semi_sync import healing
+from torchtitan_diloco.semi_sync.entry import healing
 
 
 @pytest.mark.parametrize(

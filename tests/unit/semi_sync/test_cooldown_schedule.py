@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.semi_sync.budget import BudgetTracker, MergedTokens
+from torchtitan_diloco.semi_sync.data.budget import BudgetTracker, MergedTokens
 
 STEPS, BRANCH, BUDGET = 10_000, 6000, 10_000
 

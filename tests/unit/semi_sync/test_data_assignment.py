@@ -17,7 +17,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
+from torchtitan_diloco.semi_sync.data.assignment import DataAssignment
 
 
 def test_an_island_that_only_missed_failed_slots_continues_where_it_was_reading(tmp_path: Path) -> None:

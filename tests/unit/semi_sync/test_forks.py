@@ -8,11 +8,11 @@ import torch
 
 from tests.helpers import event_schema
 from tests.helpers.restored_islands import BOTH, Learner, go_on, network, sides_of_a_fork, together
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.store.outer_state import read_outer
 
 
 def assert_equal(*learners: Learner) -> None:

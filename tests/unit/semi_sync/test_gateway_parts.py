@@ -7,7 +7,7 @@ import torch
 
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, OptimizerStateConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.sharding import boxes_of_range
 from torchtitan_diloco.outer.codec import noise_seed, registered

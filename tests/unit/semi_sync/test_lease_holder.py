@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchtitan_diloco.outer.leases import Leases, Request
-from torchtitan_diloco.outer.places import Layout
-from torchtitan_diloco.semi_sync.lease_holder import LeaseHolder
+from torchtitan_diloco.outer.samples.leases import Leases, Request
+from torchtitan_diloco.outer.samples.places import Layout
+from torchtitan_diloco.semi_sync.data.lease_holder import LeaseHolder
 
 LAYOUT, HOLDS, TERM, WANTED = Layout(10_000, 64), {"a": "0-63"}, 8, 20
 NEWCOMER = 7

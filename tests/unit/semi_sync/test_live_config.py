@@ -19,8 +19,8 @@ from tests.helpers.methods import method_of
 from tests.helpers.schedules import Feed, source
 from torchtitan_diloco.config.schema.diloco import OuterConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
-from torchtitan_diloco.observe.requests import ask, asked
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.store.amendment_requests import ask, asked
 
 MEAN = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
 CONFIG = SemiSyncConfig(sync_every=10, num_islands=2, outer=MEAN)

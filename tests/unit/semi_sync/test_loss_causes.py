@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.outer.rollback import Rollback
-from torchtitan_diloco.semi_sync.token_account import TokenAccount
+from torchtitan_diloco.outer.history.rollback import Rollback
+from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
+from torchtitan_diloco.store.events import Trace
 
 
 @pytest.mark.parametrize("generation, cause", [(1, "stop"), (2, "rollback")])

@@ -14,7 +14,7 @@ from tests.helpers.gossip import Recorder
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.semi_sync.loss_guard import WAIT_STEPS, LossGuard, Verdict
+from torchtitan_diloco.semi_sync.guard.loss import WAIT_STEPS, LossGuard, Verdict
 
 H = 100
 SEND, DEFER, WITHHOLD = Verdict("send"), Verdict("defer"), Verdict("withhold")

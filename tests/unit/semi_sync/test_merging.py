@@ -9,11 +9,11 @@ from harness.events import events
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.event_schema import problems
 from tests.helpers.merging import STEPS, ToyIsland, all_features
-from torchtitan_diloco.checkpoint.outer import read_outer, write_outer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.outer import OptimizerStateConfig
+from torchtitan_diloco.config.schema.semi_sync import OptimizerStateConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.store.outer_state import read_outer, write_outer
 
 
 class Run:

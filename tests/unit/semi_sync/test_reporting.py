@@ -7,7 +7,7 @@ import pytest
 
 from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.semi_sync import healing
+from torchtitan_diloco.semi_sync.entry import healing
 
 
 def test_a_late_island_logs_the_steps_it_skips(

@@ -9,11 +9,11 @@ from torch import nn
 
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.methods import method_of
-from torchtitan_diloco.checkpoint.outer import read_outer, write_outer
 from torchtitan_diloco.config.schema.diloco import CodecConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.store.outer_state import read_outer, write_outer
 
 ISLANDS = 5
 INT4 = CodecConfig(wire="int4", block=4, error_feedback=True)

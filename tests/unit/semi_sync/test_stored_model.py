@@ -5,15 +5,15 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from torchtitan_diloco.checkpoint.branch_point import RECORD, BranchPoint
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.checkpoint.outer import OuterParts
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.gossip import blocks_of
 from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState, Mix2Plan
-from torchtitan_diloco.semi_sync.stored_model import load_global_model
+from torchtitan_diloco.store.branch_point import RECORD, BranchPoint
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.store.outer_state import OuterParts
+from torchtitan_diloco.titan.checkpoint.stored_model import load_global_model
 
 
 @pytest.mark.parametrize(("other_round", "weight", "position"), [(2, 4.0, 11), (3, 1.0, 10)])

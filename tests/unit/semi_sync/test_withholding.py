@@ -14,11 +14,11 @@ from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.observe.tape import read_tape
-from torchtitan_diloco.semi_sync.entry import Entry
+from torchtitan_diloco.semi_sync.entry.ranks import Entry
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.semi_sync.streaming_loop import StreamingLoop
+from torchtitan_diloco.store.tape import read_tape
 
 METHODS = ("diloco", "decoupled")
 

@@ -343,4 +343,4 @@ def test_runs_that_slurm_could_take_for_one_have_jobs_of_their_own(slurm: Call) 
 def test_sites_are_listed_and_shown_with_the_origin_of_each_value(slurm: Call) -> None:
     assert "leonardo     Leonardo Booster, CINECA, Bologna\n" in slurm("sites")[1]
     shown = slurm("sites", "leonardo")[1]
-    assert "torchtitan_diloco/sites/leonardo.toml:" in shown and "documented 2026-08" in shown
+    assert "torchtitan_diloco/slurm/sites/leonardo.toml:" in shown and "documented 2026-08" in shown

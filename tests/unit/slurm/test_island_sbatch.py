@@ -14,9 +14,9 @@ import pytest
 from tests.helpers.event_schema import problems
 from tests.helpers.fake_slurm import REPO, FakeSlurm, options
 from tests.helpers.timeouts import HANG_S, until
-from torchtitan_diloco.checkpoint.milestones import MilestoneWriter
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.store.milestones import MilestoneWriter
 
 SCRIPT = REPO / "slurm" / "island.sbatch"
 LISTENS = "exec listens"

@@ -11,11 +11,11 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.fields import kinds
 from torchtitan_diloco.config.schema.run import SlurmConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.sites.load import load_site
-from torchtitan_diloco.sites.schema import Site
-from torchtitan_diloco.sites.transfer import Place
 from torchtitan_diloco.slurm import nodes
 from torchtitan_diloco.slurm.script import common
+from torchtitan_diloco.slurm.sites.profiles import load_site
+from torchtitan_diloco.slurm.sites.schema import Site
+from torchtitan_diloco.workflows.init.transfer import Place
 
 Capture = pytest.CaptureFixture[str]
 NEWLINE = "a\ntouch MARK\n#"

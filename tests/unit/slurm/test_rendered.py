@@ -15,10 +15,10 @@ import pytest
 
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.sites.load import load_site, site_names
 from torchtitan_diloco.slurm import nodes
 from torchtitan_diloco.slurm.job import job_name
 from torchtitan_diloco.slurm.script import TEMPLATE, common
+from torchtitan_diloco.slurm.sites.profiles import load_site, site_names
 
 GOLDEN = Path(__file__).parent / "golden"
 RUN = """\

@@ -11,7 +11,7 @@ from tests.helpers.container_stubs import IMAGE
 from tests.helpers.fake_slurm import JOB, REPO
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.sites.load import load_site, site_names
+from torchtitan_diloco.slurm.sites.profiles import load_site, site_names
 
 RUN = """
 [job]

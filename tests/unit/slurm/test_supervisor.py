@@ -17,7 +17,12 @@ from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.net.protocol import UNNUMBERED, other_release
-from torchtitan_diloco.observe.events import (
+from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED
+from torchtitan_diloco.slurm import nodes
+from torchtitan_diloco.slurm.decide import decide
+from torchtitan_diloco.slurm.restarts import node_counts
+from torchtitan_diloco.slurm.supervisor import CRASHED, MAX_HUB_WAITS
+from torchtitan_diloco.store.events import (
     ALL_REJECTED,
     AWAITS_CORRECTION,
     FEWER_NODES,
@@ -25,11 +30,6 @@ from torchtitan_diloco.observe.events import (
     RESTARTED,
     Trace,
 )
-from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED
-from torchtitan_diloco.slurm import nodes
-from torchtitan_diloco.slurm.decide import decide
-from torchtitan_diloco.slurm.restarts import node_counts
-from torchtitan_diloco.slurm.supervisor import CRASHED, MAX_HUB_WAITS
 
 ISLAND = Path("outputs/trial/island-0")
 BEGIN, DAY = 1_800_000_000, 86400

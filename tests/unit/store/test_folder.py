@@ -31,7 +31,7 @@ IN_TEXT = re.compile(rf"(?<![\w.}}-])({FILES})(?!\w)|(?<![\w-])(island|step)-(?!
 IN_PATH = re.compile(rf"(^|/)({WORDS})(/|$)")
 
 OTHER_FOLDERS = {
-    "data/atomic.py": {".lock"},  # of a corpus
+    "util/atomic.py": {".lock"},  # of a corpus
     "data/missing_corpus.py": {"state.json"},  # of a Hugging Face dataset, as in the next three
     "data/preparing/inputs.py": {"state.json"},
     "data/preparing/tables.py": {"state.json"},

@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 
 from tests.unit.compat.interface import RELEASED
-from torchtitan_diloco.checkpoint.model_record import ModelRecord, _checksum
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import agreed_settings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.journal import with_checksum
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.outer.amendments import differences
+from torchtitan_diloco.outer.history.amendments import differences
 from torchtitan_diloco.store.folder import HubPaths, StepPaths
 from torchtitan_diloco.store.hub_terms import FORMAT, stored_terms
-from torchtitan_diloco.store.migrations.hub_terms import migrate_settings
+from torchtitan_diloco.store.migrations.settings import migrate_settings
+from torchtitan_diloco.store.model_record import ModelRecord, _checksum
 
 FIRST = "island 1 begins with the sequence ab at data.loader_ranks = 2"
 

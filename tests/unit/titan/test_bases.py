@@ -10,7 +10,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.catalog import bases
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.titan.generate_catalog import without_hardware
-from torchtitan_diloco.titan.version import INSTALL_03, V04
+from torchtitan_diloco.util.versions import INSTALL_03, V04
 
 
 @pytest.mark.ci

@@ -11,15 +11,15 @@ from harness.events import events
 from tests.helpers import held_out_run, islands, tiny
 from tests.helpers.held_out_run import add_source, write_run
 from torchtitan_diloco import cli
-from torchtitan_diloco.checkpoint.branch_amendments import BranchSettings, inheritance
-from torchtitan_diloco.checkpoint.branch_point import BranchPoint
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
+from torchtitan_diloco.config.branches import BranchSettings, inheritance
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.requests import ask
-from torchtitan_diloco.outer.amendments import LR, LR_SCALE, SYNC_EVERY, WEIGHTS
+from torchtitan_diloco.outer.history.amendments import LR, LR_SCALE, SYNC_EVERY, WEIGHTS
+from torchtitan_diloco.store.amendment_requests import ask
+from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.store.model_record import ModelRecord
 
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 

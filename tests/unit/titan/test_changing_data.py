@@ -14,8 +14,8 @@ from tests.helpers.token_files import documents_of, write_folder, write_tokens
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.requests import ask
-from torchtitan_diloco.outer.amendments import WEIGHTS
+from torchtitan_diloco.outer.history.amendments import WEIGHTS
+from torchtitan_diloco.store.amendment_requests import ask
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 

@@ -15,12 +15,12 @@ from harness.real_run import REPO
 from tests.helpers import held_out_run, tiny
 from tests.helpers.chats import save_tokenizer
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.reading.chat import ChatFile, Conversations, chat_file, open_conversations
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.titan.utils import tokenizer_class
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
 
 TOKENIZER = tokenizer_class()(tokenizer_path=str(resolve("bundled:bpe2048")))
 PAIR = b'{"question": "Who?", "answer": "He."}'

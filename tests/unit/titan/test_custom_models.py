@@ -12,9 +12,9 @@ from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.load import ConfigError, agreement, load_config, to_toml
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
-from torchtitan_diloco.titan.model import model_spec
-from torchtitan_diloco.titan.shape import shape_of
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.model.shape import shape_of
+from torchtitan_diloco.titan.model.spec import model_spec
+from torchtitan_diloco.util.versions import V04
 
 SHAPE = {
     "dim": 48,

@@ -14,14 +14,14 @@ from tests.helpers.team_project import exported, island_config, train_island
 from torchtitan_diloco import assets, cli
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.load import load_config, to_toml
-from torchtitan_diloco.config.validation import titan_version
+from torchtitan_diloco.config.validation import titan
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.export.model import BlankModel
-from torchtitan_diloco.planning.model_size import parameter_count
+from torchtitan_diloco.island.tensors import model_tensors
 from torchtitan_diloco.store.migrations.defaults import defaults_of
-from torchtitan_diloco.titan.tensors import model_tensors
-from torchtitan_diloco.titan.version import INSTALL_TRANSFORMERS, V04, V05
+from torchtitan_diloco.util.versions import INSTALL_TRANSFORMERS, V04, V05
+from torchtitan_diloco.workflows.export.model import BlankModel
+from torchtitan_diloco.workflows.plan.model_size import parameter_count
 
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")]
 RUN = Path("outputs/run")
@@ -353,8 +353,8 @@ def test_a_missing_package_gets_its_install_command(monkeypatch, capsys):
 
 def test_torchtitan_0_4_is_refused_with_the_versions_that_work(monkeypatch):
     write_run("olmo2")
-    monkeypatch.setattr(titan_version, "V05", False)
-    (message,) = titan_version.removed_models(load_config("run.toml").config)
+    monkeypatch.setattr(titan, "V05", False)
+    (message,) = titan.removed_models(load_config("run.toml").config)
     assert "torchtitan==0.5" in message and "torchtitan==0.3" in message
 
 

@@ -2,7 +2,7 @@
 
 import torch
 
-from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
+from torchtitan_diloco.titan.checkpoint.optimizer_state import keep_hyperparameters
 
 
 def test_a_change_is_listed_once_for_all_parameter_groups():

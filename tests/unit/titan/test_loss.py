@@ -8,8 +8,8 @@ from torchtitan.components.loss import IGNORE_INDEX, ChunkedLossWrapper, CrossEn
 from tests.helpers import held_out_run, tiny
 from tests.helpers.z_loss import reference
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.loss import with_z_loss, z_loss
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.model.loss import with_z_loss, z_loss
+from torchtitan_diloco.util.versions import V04
 
 LABELS = np.array([[3, 0, IGNORE_INDEX, 10], [IGNORE_INDEX, 7, 7, 1]])
 

@@ -11,11 +11,11 @@ from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
 
 from tests.helpers import team_project
 from tests.helpers.team_project import PROJECT, island_config
-from torchtitan_diloco.outer.amendments import differences, differing_values
-from torchtitan_diloco.outer.compared import describe_differences
+from torchtitan_diloco.outer.history.amendments import differences, differing_values
 from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.model_outputs import SETTING
-from torchtitan_diloco.titan import model_outputs
+from torchtitan_diloco.outer.spec import describe_differences
+from torchtitan_diloco.titan.model import outputs
 
 sys.path.append(str(PROJECT))
 
@@ -58,7 +58,7 @@ def site(tmp_path, monkeypatch):
 
         monkeypatch.setattr(Changed, "change", change)
         team_project.register(monkeypatch, config, TWO)
-        return model_outputs.as_settings(island_config(*flags))
+        return outputs.as_settings(island_config(*flags))
 
     return site
 

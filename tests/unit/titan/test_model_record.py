@@ -13,7 +13,6 @@ from tests.helpers.chats import BOS, save_tokenizer
 from tests.helpers.held_out_run import evaluate, validations, write_run
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import cli
-from torchtitan_diloco.checkpoint.model_record import LONGEST_SEQUENCE, ModelRecord
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.catalog import flavor_shape
@@ -21,6 +20,7 @@ from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.data.reading.context_length import longest_sequence
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import StepPaths
+from torchtitan_diloco.store.model_record import LONGEST_SEQUENCE, ModelRecord
 
 pytestmark = [pytest.mark.filterwarnings("ignore:torch.distributed is disabled"), pytest.mark.slow]
 
@@ -142,8 +142,8 @@ def test_a_users_model_is_compared_by_what_its_code_builds(tmp_path: Path) -> No
     from torchtitan.models.common.moe import MoE
 
     from torchtitan_diloco.outer.identity import changed
-    from torchtitan_diloco.titan.identity import architecture
-    from torchtitan_diloco.titan.model import model_spec
+    from torchtitan_diloco.titan.model.identity import architecture
+    from torchtitan_diloco.titan.model.spec import model_spec
 
     before = architecture(spec := model_spec(ModelConfig(name="deepseek_v3")))
     assert changed(before, architecture(model_spec(ModelConfig(name="deepseek_v3", expert_bias=False)))) == [
@@ -256,7 +256,7 @@ def test_a_branch_with_another_model_is_refused_before_the_queue(
     command, trunk, tmp_path, capsys, monkeypatch
 ):
     monkeypatch.setattr("torchtitan_diloco.cli.preflight.SETTINGS_S", HANG_S)
-    monkeypatch.setattr("torchtitan_diloco.findings.probe", lambda *arguments, **options: [])
+    monkeypatch.setattr("torchtitan_diloco.workflows.check.findings.probe", lambda *arguments, **options: [])
     origin = trunk / CHECKPOINT
     flags = (
         *SHAPE[:2],

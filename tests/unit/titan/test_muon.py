@@ -15,14 +15,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from harness.events import events
 from tests.helpers import held_out_run, tiny
 from tests.helpers.forked_ranks import facts, run_cases
-from torchtitan_diloco import findings
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.muon import Muon, create_stage_groups
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.translate import trainer_config
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.workflows.check import findings
 
 MUON = [
     "--optimizer.name=Muon",

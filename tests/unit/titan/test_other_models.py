@@ -6,7 +6,7 @@ import pytest
 
 from tests.helpers import held_out_run, tiny
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.version import V04, installed
+from torchtitan_diloco.util.versions import V04, installed
 
 ONLY_04 = pytest.mark.skipif(not V04, reason="needs TorchTitan 0.4")
 WITH_ATTN_GYM = pytest.mark.skipif(

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.model_check import check_outer_plugin
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.titan.checkpoint.model_check import check_outer_plugin
 
 
 def test_another_plugin_is_refused_unless_the_change_is_intended(tmp_path):

@@ -10,9 +10,9 @@ import pytest
 from tests.helpers import tiny
 from tests.helpers.text_data import SEQ_LEN, NumberTokenizer, documents_read, numbered, text_loader
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.partition import Reader, partition
-from torchtitan_diloco.titan.upstream_loader import PartitionState
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.loaders.partition import Reader, partition
+from torchtitan_diloco.titan.loaders.upstream import PartitionState
+from torchtitan_diloco.util.versions import V04
 
 SECOND_OF_TWO = {"island.id": 1, "semi_sync.num_islands": 2}
 

@@ -13,8 +13,8 @@ from torchtitan.models.common.decoder import Decoder
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
-from torchtitan_diloco.titan.model_registry import comm_backend
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.model.registry import comm_backend
+from torchtitan_diloco.util.versions import V04
 
 pytestmark = pytest.mark.ci
 

@@ -29,7 +29,7 @@ from torchtitan_diloco.config.schema import run  # noqa: E402
 from torchtitan_diloco.config.schema.fields import get, keys, kinds, put  # noqa: E402
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig  # noqa: E402
 from torchtitan_diloco.errors import UserError  # noqa: E402
-from torchtitan_diloco.titan.model import converters, model_spec, run_model  # noqa: E402
+from torchtitan_diloco.titan.model.spec import converters, model_spec, run_model  # noqa: E402
 from torchtitan_diloco.titan.translate import trainer_config  # noqa: E402
 
 

@@ -13,7 +13,7 @@ from harness.real_run import QUICKSTART, REPO
 from tests.helpers import checkpointed_island
 from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan import version
+from torchtitan_diloco.util import versions
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ from torchtitan_diloco.titan import version
     ],
 )
 def test_supported_pairs_pass(torchtitan: str, torch: str) -> None:
-    assert version.pair_problem(torchtitan, torch) == ""
+    assert versions.pair_problem(torchtitan, torch) == ""
 
 
 @pytest.mark.parametrize("command", ["validate", "run"])
@@ -43,7 +43,7 @@ def test_a_wrong_pair_gets_one_line(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(version, "installed", {"torchtitan": torchtitan, "torch": torch}.get)
+    monkeypatch.setattr(versions, "installed", {"torchtitan": torchtitan, "torch": torch}.get)
     assert cli.dispatch([command, str(QUICKSTART)]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert f"TorchTitan {torchtitan}" in line and "pip install" in line
@@ -55,7 +55,7 @@ def test_the_package_admits_exactly_the_supported_versions() -> None:
     wanted = {each.name: each.specifier for each in map(Requirement, lines)}
     newest_torch = [each for each in (f"2.{minor}.0" for minor in range(40)) if each in wanted["torch"]][-1]
     for torchtitan in (f"0.{minor}.0" for minor in range(20)):
-        assert (torchtitan in wanted["torchtitan"]) == (not version.pair_problem(torchtitan, newest_torch))
+        assert (torchtitan in wanted["torchtitan"]) == (not versions.pair_problem(torchtitan, newest_torch))
 
 
 def save_with_properties(folder: Path, *added: object) -> None:

@@ -14,14 +14,14 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from tests.helpers import islands, tiny
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.initial_tensors import Wanted, match_dcp
-from torchtitan_diloco.checkpoint.weight_files import dcp_headers
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.titan.dataloader import CorpusDataLoader
-from torchtitan_diloco.titan.warm_start import go_on_reading, names_in
+from torchtitan_diloco.titan.checkpoint.initial_tensors import Wanted, match_dcp
+from torchtitan_diloco.titan.checkpoint.warm_start import go_on_reading, names_in
+from torchtitan_diloco.titan.checkpoint.weight_files import dcp_headers
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 

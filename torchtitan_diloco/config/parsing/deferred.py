@@ -4,8 +4,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from torchtitan_diloco.config.parsing.layers import Where
+from torchtitan_diloco.config.parsing.titan_02 import OLD_VALUES, RETIRED, SAME_AS
 from torchtitan_diloco.config.schema.fields import get
-from torchtitan_diloco.config.schema.legacy import OLD_VALUES, RETIRED, SAME_AS
 from torchtitan_diloco.config.schema.run import RunConfig
 
 _OVERLAP = "parallelism.pipeline_parallel_expert_parallel_overlap"

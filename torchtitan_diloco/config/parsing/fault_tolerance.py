@@ -4,8 +4,8 @@ from typing import Any
 
 from torchtitan_diloco.config.parsing.reader import Reader
 from torchtitan_diloco.config.parsing.suggestions import nearest_choice
+from torchtitan_diloco.config.parsing.titan_02 import FAULT_TOLERANCE_MOVED, FAULT_TOLERANCE_RETIRED
 from torchtitan_diloco.config.parsing.values import describe
-from torchtitan_diloco.config.schema.legacy import FAULT_TOLERANCE_MOVED, FAULT_TOLERANCE_RETIRED
 
 SECTION = "fault_tolerance"
 _DEFAULT_SYNC_STEPS = 5

@@ -8,7 +8,7 @@ from torchtitan_diloco.config.parsing.deferred import Deferred
 from torchtitan_diloco.config.parsing.layers import Layer, Where
 from torchtitan_diloco.config.parsing.reader import Reader, dotted
 from torchtitan_diloco.config.parsing.suggestions import near_item_keys, unknown_item_key
-from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
+from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
 from torchtitan_diloco.config.parsing.values import describe
 from torchtitan_diloco.config.schema.fields import kinds, put
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig

@@ -7,7 +7,16 @@ from typing import Any
 from torchtitan_diloco.config.parsing.deferred import Deferred, depends_on_others
 from torchtitan_diloco.config.parsing.layers import Layer, Where
 from torchtitan_diloco.config.parsing.suggestions import unknown_item_key, unknown_key, unknown_section
-from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
+from torchtitan_diloco.config.parsing.titan_02 import (
+    HARMLESS,
+    MOVED,
+    NAME_MODULES,
+    RENAMED_MODULES,
+    RETIRED,
+    SUBSTITUTES,
+    Moved,
+)
+from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
 from torchtitan_diloco.config.parsing.values import WrongValue, check_value, describe
 from torchtitan_diloco.config.schema.fields import (
     Kind,
@@ -17,15 +26,6 @@ from torchtitan_diloco.config.schema.fields import (
     required,
     schema_name,
     sections,
-)
-from torchtitan_diloco.config.schema.legacy import (
-    HARMLESS,
-    MOVED,
-    NAME_MODULES,
-    RENAMED_MODULES,
-    RETIRED,
-    SUBSTITUTES,
-    Moved,
 )
 from torchtitan_diloco.config.validation.errors import Problems
 from torchtitan_diloco.config.validation.ranges import TABLE_RANGES

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from difflib import SequenceMatcher
 
+from torchtitan_diloco.config.parsing.titan_02 import ALIASES, FAULT_TOLERANCE_MOVED, MOVED
 from torchtitan_diloco.config.schema.fields import (
     is_array_of_tables,
     keys,
@@ -10,7 +11,6 @@ from torchtitan_diloco.config.schema.fields import (
     schema_name,
     sections,
 )
-from torchtitan_diloco.config.schema.legacy import ALIASES, FAULT_TOLERANCE_MOVED, MOVED
 from torchtitan_diloco.outer.plugin_options import TABLES
 
 _CLOSE_ENOUGH = 0.7

@@ -21,7 +21,7 @@ from torchtitan_diloco.config.schema.titan_names import (
     text_models,
 )
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.version import INSTALL_04, V04, installed
+from torchtitan_diloco.util.versions import INSTALL_04, V04, installed
 
 ATTENTION_SUFFIXES = {"_flex_attn": "flex", "_flex": "flex", "_varlen_attn": "varlen", "_varlen": "varlen"}
 """v0.2 named the attention in the flavor; 0.3.0 passes it to the registry."""

@@ -17,7 +17,6 @@ from torchtitan_diloco.config.schema.markers import (
     Agreed,
     RunWide,
 )
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
 from torchtitan_diloco.config.schema.ranges import (
     AT_LEAST_0,
     AT_LEAST_1,
@@ -44,6 +43,12 @@ from torchtitan_diloco.config.schema.ranges import (
     URLS,
     between,
     registered,
+)
+from torchtitan_diloco.config.schema.semi_sync import (
+    CodecConfig,
+    MergeConfig,
+    OptimizerStateConfig,
+    OuterConfig,
 )
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
 from torchtitan_diloco.outer.registry import METHOD, TRANSPORT

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
-from torchtitan_diloco.config.parsing import times
-from torchtitan_diloco.config.parsing.times import epoch_seconds
 from torchtitan_diloco.config.schema.titan_names import PIPELINE_SCHEDULES, is_schedule
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.outer import registry
-from torchtitan_diloco.outer.data_assignment import expand
+from torchtitan_diloco.outer.samples.assignment import expand
+from torchtitan_diloco.util import times
+from torchtitan_diloco.util.times import epoch_seconds
 
 
 @dataclass(frozen=True, slots=True)

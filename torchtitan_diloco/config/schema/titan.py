@@ -1,7 +1,7 @@
 """TorchTitan v0.2.2's TOML sections, with that version's names and defaults.
 
 A section lists the keys that TorchTitan 0.3.0 can still honour (``titan/translate.py`` maps them); what it cannot
-is in ``config/schema/legacy.py``. Where a default differs from v0.2.2's, the docstring of the field says so and why.
+is in ``config/parsing/titan_02.py``. Where a default differs from v0.2.2's, the docstring of the field says so and why.
 """
 
 from dataclasses import dataclass, field

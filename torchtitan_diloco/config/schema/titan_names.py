@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.titan.version import V04, V05
+from torchtitan_diloco.util.versions import V04, V05
 
 TABLE = Path(assets.__file__).parent / "torchtitan.json"
 """The catalog of models and config functions; see `catalog`."""

@@ -6,7 +6,7 @@ from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import METHODS
-from torchtitan_diloco.config.validation.lighthouse import is_queued
+from torchtitan_diloco.config.validation.timeouts import is_queued
 from torchtitan_diloco.errors import Finding
 
 COOLDOWN = "training.cooldown_tokens"

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.outer import is_plain_mean
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.semi_sync import is_plain_mean
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 from torchtitan_diloco.outer.sparsity import CHUNK, MULTIPLE, kept_per_chunk

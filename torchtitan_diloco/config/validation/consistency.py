@@ -6,11 +6,11 @@ from dataclasses import asdict
 from typing import Any
 
 from torchtitan_diloco.config.dump import shown
-from torchtitan_diloco.config.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import declared, get, is_array_of_tables, keys, options
 from torchtitan_diloco.config.schema.markers import SAME_UPDATE, Agreed, Lockstep, PerIsland, RunWide
+from torchtitan_diloco.config.schema.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.outer.compared import MANIFEST
+from torchtitan_diloco.outer.spec import MANIFEST
 
 AGREED = {key: marker.why for key, marker in declared(Agreed).items()}
 """Key or section -> why islands must agree on it; compared when an island joins."""

@@ -15,9 +15,9 @@ from torchtitan_diloco.config.validation.budget import broken_budget
 from torchtitan_diloco.config.validation.codec import broken_codec
 from torchtitan_diloco.config.validation.decoupled import broken_decoupled
 from torchtitan_diloco.config.validation.gateways import broken_gateways
-from torchtitan_diloco.config.validation.gossip import broken_gossip
-from torchtitan_diloco.config.validation.merging import broken_merging
+from torchtitan_diloco.config.validation.methods import broken_gossip
 from torchtitan_diloco.config.validation.model import broken_muon
+from torchtitan_diloco.config.validation.outer_step import broken_merging
 from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.table_rules import broken_tables
 from torchtitan_diloco.errors import UserError

@@ -14,8 +14,8 @@ from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS
 from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.idle_switches import idle_switches, may_have_experts
-from torchtitan_diloco.config.validation.lighthouse import membership_notes, quorum_notes
-from torchtitan_diloco.config.validation.merging import merging_notes
+from torchtitan_diloco.config.validation.outer_step import merging_notes
+from torchtitan_diloco.config.validation.timeouts import membership_notes, quorum_notes
 from torchtitan_diloco.config.validation.tuning import interval_notes, tuning_notes
 from torchtitan_diloco.errors import Finding
 

@@ -17,9 +17,9 @@ from torchtitan_diloco.data.auditing.history import Entry, History, rollbacks_in
 from torchtitan_diloco.data.auditing.leased import RecordedSamples, block_of, source_of
 from torchtitan_diloco.data.auditing.ledger import ranges
 from torchtitan_diloco.data.reading.streams import Part, shard_size
-from torchtitan_diloco.outer.data_assignment import held_streams, stream
-from torchtitan_diloco.outer.leases import is_lease
-from torchtitan_diloco.outer.places import Layout
+from torchtitan_diloco.outer.samples.assignment import held_streams, stream
+from torchtitan_diloco.outer.samples.leases import is_lease
+from torchtitan_diloco.outer.samples.places import Layout
 
 BEFORE_THE_LEDGERS = -1
 """Placeholder island id for samples consumed in slots that no ledger records."""

@@ -5,9 +5,9 @@ from typing import Annotated, Any
 
 import msgspec
 
-from torchtitan_diloco.outer.data_assignment import expand, split
-from torchtitan_diloco.outer.leases import Leases, is_lease, parse_name
-from torchtitan_diloco.outer.places import MOST_SHARDS
+from torchtitan_diloco.outer.samples.assignment import expand, split
+from torchtitan_diloco.outer.samples.leases import Leases, is_lease, parse_name
+from torchtitan_diloco.outer.samples.places import MOST_SHARDS
 
 
 class _Stream(str):

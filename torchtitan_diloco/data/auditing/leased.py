@@ -4,9 +4,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from torchtitan_diloco.data.auditing.entries import committed_ends
-from torchtitan_diloco.outer.data_assignment import split, stream
-from torchtitan_diloco.outer.leases import LeaseName, Leases, is_lease, parse_name, run_positions
-from torchtitan_diloco.outer.places import Block, Layout, Region
+from torchtitan_diloco.outer.samples.assignment import split, stream
+from torchtitan_diloco.outer.samples.leases import LeaseName, Leases, is_lease, parse_name, run_positions
+from torchtitan_diloco.outer.samples.places import Block, Layout, Region
 
 
 def source_of(name: str) -> str:

@@ -8,12 +8,12 @@ that are on no chain any more, and ``audit`` skips them. Lines are JSON objects 
   of a divided corpus), holds. slots is false where a sample
   counts once its inner step is done: with method "none", whose entries ``commit`` are its checkpoints, numbered by step.
 - ``head``: the island's position after it joined or healed. lineage, slot, tokens_total, positions, and with elastic
-  data the table of leases. Leases appear in all entries as streams do (see ``outer.leases``).
+  data the table of leases. Leases appear in all entries as streams do (see ``outer.samples.leases``).
 - ``commit``: a slot. lineage, parent (lineage before), slot, tokens_total, consumed and skipped (island -> stream ->
   [from, to)), members (island -> shards it holds), and optionally skip_cause.
 - ``dropped``: read and trained on, but no longer part of this island's weights. lineage, streams, cause.
 - ``fork``: the island's history has lost against another. slot: its entries from that slot on are not the run's.
-- ``rollback``: the island follows a rollback. generation, step, slot, lineage, positions (see ``outer.rollback``).
+- ``rollback``: the island follows a rollback. generation, step, slot, lineage, positions (see ``outer.history.rollback``).
 
 ``reading.json`` is overwritten after every inner step: lineage, and streams -> [from, to) read since its last entry.
 """
@@ -27,9 +27,9 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.data.auditing.entries import committed_ends, is_entry
-from torchtitan_diloco.durable import InPlaceFile, Lines
-from torchtitan_diloco.outer.rollback import Rollback
+from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.files import InPlaceFile, Lines
 
 Ranges = Mapping[str, tuple[int, int]]
 """Stream -> [from, to)."""

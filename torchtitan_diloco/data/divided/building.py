@@ -10,7 +10,6 @@ from pathlib import Path
 
 import msgspec
 
-from torchtitan_diloco.data.atomic import appearing_folder
 from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.divided.index import (
     INDEX,
@@ -46,9 +45,10 @@ from torchtitan_diloco.data.tokens.listing import (
     require_one_split,
 )
 from torchtitan_diloco.data.tokens.source import TokenSource
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError, os_reason
-from torchtitan_diloco.units import first_names
+from torchtitan_diloco.util.atomic import appearing_folder
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.units import first_names
 
 _INPUT, _LIST, _OUTPUT = "--input", "--list", "--output"
 _LINE = re.compile(r"(?:([0-9a-fA-F]{64})[ \t]+)?(\d{1,18})[ \t]+(\S.*)", re.ASCII)

@@ -17,7 +17,7 @@ import msgspec
 
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.errors import Absent, UserError, os_reason
-from torchtitan_diloco.outer.data_assignment import expand
+from torchtitan_diloco.outer.samples.assignment import expand
 
 INDEX: Final = "divided_corpus.json"
 COMMON: Final = 0

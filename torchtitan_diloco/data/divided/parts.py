@@ -11,7 +11,7 @@ from torchtitan_diloco.data.tokens.formats import TokenFile
 from torchtitan_diloco.data.tokens.listing import SETTING
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Absent, UserError
-from torchtitan_diloco.units import first_names
+from torchtitan_diloco.util.units import first_names
 
 NAMED = 5
 """Files or parts in one message."""

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.data.divided.index import COMMON, SHARDS, Division
-from torchtitan_diloco.data.reading.joined import Samples, read_mixed
+from torchtitan_diloco.data.joined import Samples, read_mixed
 from torchtitan_diloco.data.reading.streams import Part
 from torchtitan_diloco.errors import UserError
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import msgspec
 
-from torchtitan_diloco.data.atomic import process_name
 from torchtitan_diloco.data.preparing.packing import Packer, Tokens
 from torchtitan_diloco.data.preparing.parts import Parts
 from torchtitan_diloco.data.preparing.writer import CorpusWriter
-from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.util.atomic import process_name
+from torchtitan_diloco.util.files import write_whole
 
 
 class _Mark(msgspec.Struct):

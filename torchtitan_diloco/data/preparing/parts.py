@@ -25,8 +25,8 @@ from torchtitan_diloco.data.preparing.documents import DocumentReader, count_lin
 from torchtitan_diloco.data.preparing.encoding import Encoder
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.packing import Continuation, Tokens
-from torchtitan_diloco.durable import sync
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.util.files import sync
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 _BATCH_CHARACTERS = 1 << 18  # the library keeps some hundred bytes per token of a batch
 _LAYOUT_VERSION = 2

@@ -19,7 +19,6 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.config.corpus_names import WITHOUT_BOS
 from torchtitan_diloco.config.schema.diloco import Bos, InputFormat
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
-from torchtitan_diloco.data.atomic import appearing_folder, exclusive, publish, remove_leftovers
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.manifest import (
     FILE_NAME,
@@ -49,8 +48,9 @@ from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
 from torchtitan_diloco.data.preparing.writer import MAX_SEQ_LEN, CorpusWriter, rows_per_block
 from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once
 from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError, os_reason
+from torchtitan_diloco.util.atomic import appearing_folder, exclusive, publish, remove_leftovers
+from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 

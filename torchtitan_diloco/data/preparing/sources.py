@@ -21,7 +21,7 @@ from torchtitan_diloco.data.preparing.inputs import (
     matches,
 )
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.paths import is_pattern
+from torchtitan_diloco.util.paths import is_pattern
 
 BATCH_CHARACTERS = 1 << 20
 BATCH_DOCUMENTS = 4096

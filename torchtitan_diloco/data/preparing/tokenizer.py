@@ -33,7 +33,7 @@ def load_tokenizer(file: Path, setting: str) -> "Tokenizer":
 
 
 def open_tokenizer(folder: Path, setting: str = "model.hf_assets_path") -> Any:
-    """Load a ``titan.tokenizer.Tokenizer``, which imports torch. Raises UserError naming ``setting``."""
+    """Load a ``titan.loaders.tokenizer.Tokenizer``, which imports torch. Raises UserError naming ``setting``."""
     try:
         return tokenizer_class()(tokenizer_path=str(folder))
     except Exception as error:  # the tokenizers library raises plain Exception for a damaged file

@@ -6,8 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.branch_amendments import SWITCH, BranchSettings, inheritance
-from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
+from torchtitan_diloco.config.branches import SWITCH, BranchSettings, inheritance
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.reading.carry_over import SampleOrder, carry_over, described
 from torchtitan_diloco.data.reading.held_out import split
@@ -17,6 +16,7 @@ from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_present
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.store.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.store.folder import StepPaths
 
 

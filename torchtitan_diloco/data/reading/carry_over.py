@@ -6,14 +6,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from torchtitan_diloco.checkpoint.branch_sources import former_names
 from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.streams import shard_size
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.outer.data_assignment import split, stream
+from torchtitan_diloco.outer.samples.assignment import split, stream
+from torchtitan_diloco.store.branch_sources import former_names
 
 
 @dataclass(frozen=True, slots=True)

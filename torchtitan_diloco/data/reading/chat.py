@@ -18,12 +18,10 @@ import xxhash
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.commit_marker import PIECE, hashed
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig, ValidationConfig
 from torchtitan_diloco.config.schema.titan_names import CHAT
 from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
-from torchtitan_diloco.data.atomic import exclusive
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.chat_template import (
     LOSS_FIELDS,
@@ -33,11 +31,13 @@ from torchtitan_diloco.data.reading.chat_template import (
     encode_as_torchtitan,
     is_learned,
 )
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError, unwritable
-from torchtitan_diloco.observe.events import INCARNATION
+from torchtitan_diloco.store.commit_marker import PIECE, hashed
+from torchtitan_diloco.store.events import INCARNATION
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.titan.utils import tokenizer_class
+from torchtitan_diloco.util.atomic import exclusive
+from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 

@@ -47,7 +47,7 @@ class Encoded(NamedTuple):
 
 
 class ChatTemplate:
-    """The chat template of a ``titan.tokenizer.Tokenizer``. Raises UserError if it has none that is usable."""
+    """The chat template of a ``titan.loaders.tokenizer.Tokenizer``. Raises UserError if it has none that is usable."""
 
     def __init__(self, tokenizer: Any) -> None:
         if "default" not in tokenizer.templates:

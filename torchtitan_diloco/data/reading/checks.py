@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import cast
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+from torchtitan_diloco.config.cooldown import with_cooldown
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.parsing.expansion import Unexpanded
 from torchtitan_diloco.config.parsing.islands import island_configs

@@ -2,10 +2,10 @@
 
 from itertools import chain
 
-from torchtitan_diloco.checkpoint.model_record import LONGEST_SEQUENCE
 from torchtitan_diloco.config.parsing.islands import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.reading.run_sources import origin_settings, saved_settings
+from torchtitan_diloco.store.model_record import LONGEST_SEQUENCE
 
 
 def longest_sequence(config: RunConfig) -> int | None:

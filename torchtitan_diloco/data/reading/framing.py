@@ -14,8 +14,8 @@ import numpy.typing as npt
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.data.corpus import Corpus, Sequences
 from torchtitan_diloco.data.divided.index import typical_part
+from torchtitan_diloco.data.joined import Samples
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
-from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.data.reading.mixture import shares_of
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.tokens.formats import TokenFile, listed_documents

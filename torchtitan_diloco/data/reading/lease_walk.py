@@ -1,4 +1,4 @@
-"""Iterate over an island's leases batch by batch, tracking their positions (see ``outer.leases``)."""
+"""Iterate over an island's leases batch by batch, tracking their positions (see ``outer.samples.leases``)."""
 
 from collections.abc import Mapping, Sequence
 from copy import copy
@@ -9,8 +9,8 @@ import numpy as np
 from torchtitan_diloco.data.reading.mixture import draw_sources, shares_of
 from torchtitan_diloco.data.reading.streams import Picks, Source, ids_of
 from torchtitan_diloco.data.reading.walk import Batch
-from torchtitan_diloco.outer.leases import parse_name
-from torchtitan_diloco.outer.places import Layout, shards_of
+from torchtitan_diloco.outer.samples.leases import parse_name
+from torchtitan_diloco.outer.samples.places import Layout, shards_of
 
 Spans = Mapping[str, tuple[int, int]]
 """Lease -> its position and the position at which to stop, in the order of reading."""

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.data.reading.streams import Picks, Source
-from torchtitan_diloco.outer.data_assignment import split, stream
+from torchtitan_diloco.outer.samples.assignment import split, stream
 
 logger = logging.getLogger(__name__)
 

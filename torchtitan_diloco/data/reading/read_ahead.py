@@ -6,10 +6,10 @@ from concurrent.futures import Future
 import numpy as np
 
 from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.data.reading.joined import Samples, read_mixed
+from torchtitan_diloco.data.joined import Samples, read_mixed
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.walk import Walk
-from torchtitan_diloco.runtime import in_background
+from torchtitan_diloco.util.runtime import in_background
 
 Rows = dict[tuple[int, int], Sequences]
 """Single sequences, by the index of their source and their id in it."""

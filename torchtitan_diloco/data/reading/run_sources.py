@@ -7,16 +7,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided
-from torchtitan_diloco.data.reading.joined import Samples
+from torchtitan_diloco.data.joined import Samples
 from torchtitan_diloco.data.reading.samples import Identities, keep_open, reopen
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths, StepPaths
 from torchtitan_diloco.store.migrations.defaults import resolved_choices
+from torchtitan_diloco.store.model_record import ModelRecord
 
 CORPORA = "corpora"
 """The key of the `Identities` in the settings of a model record. Records from before 0.6.0 lack it."""

@@ -15,9 +15,9 @@ from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.data.divided.index import is_divided, load_division, typical_part
 from torchtitan_diloco.data.divided.parts import checked_parts
 from torchtitan_diloco.data.divided.reader import DividedCorpus
+from torchtitan_diloco.data.joined import Samples
 from torchtitan_diloco.data.preparing.prepare import ensure_prepared
 from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
-from torchtitan_diloco.data.reading.joined import Samples
 from torchtitan_diloco.data.stamp import has_stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import is_token_source, reads_token_files
 from torchtitan_diloco.data.tokens.reader import TokenCorpus, open_token_corpus

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.data.reading.order import permute
-from torchtitan_diloco.outer.data_assignment import compact, expand, split, stream
+from torchtitan_diloco.outer.samples.assignment import compact, expand, split, stream
 
 NAME_LENGTH = 12
 """Hex digits of a manifest's digest that name a source within a run."""

@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from torchtitan_diloco.data.reading.mixture import Mixture
 from torchtitan_diloco.data.reading.streams import Picks, Source, holds, ids_of
-from torchtitan_diloco.outer.data_assignment import split
+from torchtitan_diloco.outer.samples.assignment import split
 
 LOOK_AHEAD = 4096
 """Maximum number of samples whose order is precomputed; the window doubles up to this."""

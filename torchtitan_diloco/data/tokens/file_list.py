@@ -19,10 +19,10 @@ import msgspec
 from torchtitan_diloco.data.mapping import reading
 from torchtitan_diloco.data.tokens.formats import TokenFile
 from torchtitan_diloco.data.tokens.listing import SETTING, Location
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError
-from torchtitan_diloco.paths import cache_folder
-from torchtitan_diloco.units import first_names
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.paths import cache_folder
+from torchtitan_diloco.util.units import first_names
 
 logger = logging.getLogger(__name__)
 FORMAT = 1

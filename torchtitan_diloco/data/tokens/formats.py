@@ -1,6 +1,6 @@
 """The layouts of token files. Each is an array of token ids, and they differ in what describes that array.
 
-- Megatron-LM: ``NAME.bin``, with its type and documents in ``NAME.idx``; see ``data.megatron``.
+- Megatron-LM: ``NAME.bin``, with its type and documents in ``NAME.idx``; see ``data.tokens.megatron``.
 - datatrove (``TokenizedFile`` in ``pipeline/tokens/tokenizer.py``, 0.10): ``NAME.ds`` holds uint16 or uint32. The optional
   ``NAME.ds.index`` has the end of each document, in tokens, as uint64. The first two lines of the optional
   ``NAME.ds.metadata`` are ``TOKENIZER|BYTES PER TOKEN`` and the token count. ``NAME.ds.loss`` masks the loss.
@@ -29,8 +29,8 @@ import numpy as np
 
 from torchtitan_diloco.data.manifest import sha256_file
 from torchtitan_diloco.data.mapping import reading
-from torchtitan_diloco.data.megatron import check_megatron, megatron_files, read_index
 from torchtitan_diloco.data.tokens.listing import SETTING, companions
+from torchtitan_diloco.data.tokens.megatron import check_megatron, megatron_files, read_index
 from torchtitan_diloco.data.tokens.statistics import IdStatistics
 from torchtitan_diloco.errors import Absent, UserError
 

@@ -14,10 +14,10 @@ from typing import Any
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.data.divided.index import is_divided, typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME
-from torchtitan_diloco.data.megatron import is_megatron, megatron_paths
 from torchtitan_diloco.data.splits import without_topics
+from torchtitan_diloco.data.tokens.megatron import is_megatron, megatron_paths
 from torchtitan_diloco.errors import Absent, UserError
-from torchtitan_diloco.paths import is_pattern
+from torchtitan_diloco.util.paths import is_pattern
 
 SETTING = "data.sources.path"
 FORMATS = {".bin": "Megatron", ".ds": "datatrove", ".npy": "NumPy"}

@@ -18,9 +18,9 @@ import numpy.typing as npt
 
 from torchtitan_diloco.data.corpus import Sequences, check_ids
 from torchtitan_diloco.data.mapping import map_file, map_unchanged, on_demand, prefetch, reading
-from torchtitan_diloco.data.megatron import read_index
 from torchtitan_diloco.data.tokens.formats import TokenFile, truncated
 from torchtitan_diloco.data.tokens.listing import SETTING, companions
+from torchtitan_diloco.data.tokens.megatron import read_index
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.data.tokens.vocabulary import Vocabulary, vocabulary_of
 from torchtitan_diloco.errors import UserError

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.data.mapping import reading
-from torchtitan_diloco.data.megatron import megatron_files
 from torchtitan_diloco.data.stamp import SHARED_FOLDER, Stamp, beside
 from torchtitan_diloco.data.tokens.file_list import FileList
 from torchtitan_diloco.data.tokens.formats import TokenFile, index_of, read_header, require_consistent, scan
 from torchtitan_diloco.data.tokens.listing import SETTING, Location, companions, find_files
+from torchtitan_diloco.data.tokens.megatron import megatron_files
 from torchtitan_diloco.data.tokens.suspicions import incomplete, repeated_text, zero_filled
 from torchtitan_diloco.errors import Absent, Finding, UserError
 

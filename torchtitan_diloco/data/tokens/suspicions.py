@@ -9,7 +9,7 @@ from pathlib import Path
 from torchtitan_diloco.data.tokens.formats import TokenFile
 from torchtitan_diloco.data.tokens.listing import unfinished_copies
 from torchtitan_diloco.data.tokens.statistics import MODULUS
-from torchtitan_diloco.units import first_names
+from torchtitan_diloco.util.units import first_names
 
 MOST_ZEROS = 1 << 16
 """Padding with the id 0 is shorter than this. In a small file, the limit is a tenth of the ids."""

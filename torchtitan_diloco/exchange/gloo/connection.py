@@ -21,17 +21,17 @@ from torchtitan_diloco.exchange.gloo.peer_links import PeerLinks, must_yield, ov
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
 from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
-from torchtitan_diloco.exchange.peer.messages import Epoch
+from torchtitan_diloco.exchange.peer.peer_messages import Epoch
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.outer.lineage import is_superseded
+from torchtitan_diloco.outer.history.lineage import is_superseded
+from torchtitan_diloco.outer.history.membership import RUNNING, WAITING
+from torchtitan_diloco.outer.history.rollback import standing, unpack
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.rollback import standing, unpack
-from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

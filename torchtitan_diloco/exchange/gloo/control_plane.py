@@ -23,27 +23,21 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from torchtitan_diloco.exchange.gloo.membership import Peer
-from torchtitan_diloco.exchange.peer.messages import Message, from_json, to_json
-from torchtitan_diloco.listening import bind, url_of
+from torchtitan_diloco.exchange.peer.peer_messages import Message, from_json, to_json
 from torchtitan_diloco.net.chunks import Chunks, Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hedging import LINES
-from torchtitan_diloco.net.http_body import chunk_of
-from torchtitan_diloco.net.http_client import (
-    CHECKSUM,
-    FILLED,
-    ROOM,
-    DirectTransport,
-    direct_client,
-)
-from torchtitan_diloco.net.http_server import http_server
+from torchtitan_diloco.net.http.body import chunk_of
+from torchtitan_diloco.net.http.client import CHECKSUM, FILLED, ROOM, DirectTransport, direct_client
+from torchtitan_diloco.net.http.hedging import LINES
+from torchtitan_diloco.net.http.server import http_server
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.run_key import matches
-from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.outer.amendments import amended
+from torchtitan_diloco.outer.history.amendments import amended
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
+from torchtitan_diloco.tracebacks import drop_tracebacks
+from torchtitan_diloco.util.listening import bind, url_of
+from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 
 logger = logging.getLogger(__name__)
 

@@ -10,17 +10,17 @@ from typing import Any, NamedTuple
 
 import torch
 
-from torchtitan_diloco.address import in_shared_family, split_address
 from torchtitan_diloco.exchange.gloo.process_group import make_group_class
-from torchtitan_diloco.exchange.peer.effects import Transfer
+from torchtitan_diloco.exchange.peer.messages import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.net.tcp_store import serve_store
-from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import in_background, report_only, start_thread, threading, time
+from torchtitan_diloco.tracebacks import drop_tracebacks
+from torchtitan_diloco.util.network import in_shared_family, split_address
+from torchtitan_diloco.util.runtime import in_background, report_only, start_thread, threading, time
 
 CHUNK = 1 << 20  # bytes per message: small enough to rate-limit, large enough for negligible overhead
 SMALL = 16 << 10  # bytes; a part is not cut into smaller messages so that every stream gets ``MESSAGES``

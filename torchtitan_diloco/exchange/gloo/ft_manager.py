@@ -26,10 +26,10 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Cost, Lockstep, Unproven, first_line
 from torchtitan_diloco.exchange.gloo.process_group import authenticate, group_on
 from torchtitan_diloco.exchange.gloo.sync_replicas import replica_name
-from torchtitan_diloco.listening import bracketed
 from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.net.torchft_support import unknown_interface
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.listening import bracketed
+from torchtitan_diloco.util.runtime import time
+from torchtitan_diloco.util.torchft_support import unknown_interface
 
 logger = logging.getLogger(__name__)
 

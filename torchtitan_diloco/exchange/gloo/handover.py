@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 
-from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.primary import presence
+from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.net.mark_queries import islands_without_data
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.util.runtime import threading, time
 
 LOOK_S = 0.25
 READ_S = 30.0  # between two reads of the marks while no peer trains

@@ -1,4 +1,4 @@
-"""Write an island's marks at the Lighthouse, and read those of its run. ``net.run_marks`` explains what they are."""
+"""Write an island's marks at the Lighthouse, and read those of its run. ``net.marks`` explains what they are."""
 
 from contextlib import suppress
 from functools import partial
@@ -7,11 +7,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.gloo import progress_marks
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
 from torchtitan_diloco.exchange.gloo.place import place_of, require_own_place
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.transport import Hello
+from torchtitan_diloco.net import progress_marks
 from torchtitan_diloco.net.mark_queries import (
     finished_islands,
     latest_marks,
@@ -19,16 +19,16 @@ from torchtitan_diloco.net.mark_queries import (
     standing_end,
     with_news,
 )
-from torchtitan_diloco.net.run_marks import Mark, name_digest, of_token, parse, replica_ids, spell
+from torchtitan_diloco.net.marks import Mark, name_digest, of_token, parse, replica_ids, spell
 from torchtitan_diloco.observe.chain_record import is_chain_stopped
-from torchtitan_diloco.observe.rollback_requests import News, read_news, store_news
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
-from torchtitan_diloco.outer.origin import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
-from torchtitan_diloco.outer.rollback import Rollback, united, unpack
-from torchtitan_diloco.outer.settings_in_effect import requests_of
+from torchtitan_diloco.outer.history.in_effect import requests_of
+from torchtitan_diloco.outer.history.origin import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
+from torchtitan_diloco.outer.history.rollback import Rollback, united, unpack
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import time
 from torchtitan_diloco.store.migrations.marks import from_numbers
+from torchtitan_diloco.store.rollback_requests import News, read_news, store_news
+from torchtitan_diloco.util.runtime import time
 
 
 class Marker:

@@ -18,20 +18,20 @@ import msgspec
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.errors import Unanswered, UserError
-from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, mark_of
 from torchtitan_diloco.exchange.gloo.releases import Introduction, introduction_of, notice
-from torchtitan_diloco.exchange.peer.messages import Epoch
+from torchtitan_diloco.exchange.peer.peer_messages import Epoch
 from torchtitan_diloco.net.account_tokens import GUIDE
+from torchtitan_diloco.net.progress_marks import MARK_EVERY_S, mark_of
 from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.run_key import RunKey, matches
-from torchtitan_diloco.net.torchft_support import import_failure
 from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.outer.origin import EARLIEST, Origin, is_replaced
+from torchtitan_diloco.outer.history.membership import RUNNING, SavedMembership
+from torchtitan_diloco.outer.history.origin import EARLIEST, Origin, is_replaced
+from torchtitan_diloco.outer.history.rollback import standing, unpack
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.rollback import standing, unpack
-from torchtitan_diloco.outer.saved_membership import RUNNING, SavedMembership
-from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
+from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
+from torchtitan_diloco.util.torchft_support import import_failure
 
 CONNECT_S = 2.0  # one try to reach the Lighthouse
 

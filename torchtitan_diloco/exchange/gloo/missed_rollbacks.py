@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.rollbacks import Snapshot, fallbacks, write_request
 from torchtitan_diloco.errors import Resumable, unwritable
-from torchtitan_diloco.outer.leases import run_positions
-from torchtitan_diloco.outer.lineage import tokens_of, turn_of
-from torchtitan_diloco.outer.rollback import Rollback, repeated, since
+from torchtitan_diloco.outer.history.lineage import tokens_of, turn_of
+from torchtitan_diloco.outer.history.rollback import Rollback, repeated, since
+from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.store.rollbacks import Snapshot, fallbacks, write_request
 
 
 class MissedRollbacks:

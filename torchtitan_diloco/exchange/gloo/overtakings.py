@@ -3,11 +3,11 @@
 import logging
 from pathlib import Path
 
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import unwritable
-from torchtitan_diloco.outer.origin import Takeover
-from torchtitan_diloco.outer.saved_membership import SavedMembership
+from torchtitan_diloco.outer.history.membership import SavedMembership
+from torchtitan_diloco.outer.history.origin import Takeover
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 

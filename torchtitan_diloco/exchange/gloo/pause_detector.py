@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
+from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 
 BEAT_S = 0.2
 

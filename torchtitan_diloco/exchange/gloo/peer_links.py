@@ -15,7 +15,7 @@ from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Peer
 from torchtitan_diloco.exchange.gloo.primary import presence
 from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import end_training_unless, report_only, start_thread, threading, time
+from torchtitan_diloco.util.runtime import end_training_unless, report_only, start_thread, threading, time
 
 PROBE_S = 2.0  # between two probes of a peer
 

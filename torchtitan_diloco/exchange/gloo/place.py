@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
+from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.net.mark_queries import latest_marks, override_since
-from torchtitan_diloco.net.run_marks import Mark
+from torchtitan_diloco.net.marks import Mark
 
 _HOST = "host "
 """Begins a place that names a machine instead of a cluster."""

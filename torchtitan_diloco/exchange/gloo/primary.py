@@ -1,4 +1,4 @@
-"""Apply the restart rule of ``outer.saved_membership`` to the Lighthouse's views.
+"""Apply the restart rule of ``outer.history.membership`` to the Lighthouse's views.
 
 A view is *primary*, as in Galera, if all members are running in it. Only the islands of a primary view may commit slots.
 """
@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from torchtitan_diloco.exchange.gloo.membership import Note, Peer
-from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
+from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.exchange.transport import Hello
-from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING, Presence, SavedMembership
-from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
+from torchtitan_diloco.outer.history.membership import RUNNING, WAITING, Presence, SavedMembership
+from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 
 WRITE_S = 1.0  # how long a change waits for the disk before its write continues in the background
 

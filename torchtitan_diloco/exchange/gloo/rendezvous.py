@@ -14,7 +14,6 @@ import httpx
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import OtherDefaults, Resumable, RunEnded, UserError
-from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
 from torchtitan_diloco.exchange.gloo.marker import Marker
@@ -30,6 +29,7 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Decision
 from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.exchange.heal import StateDownloader
+from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import (
     EndedWithoutHistory,
     Heal,
@@ -39,16 +39,16 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
 )
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.outer.amendments import amended, differences, differing_values
-from torchtitan_diloco.outer.bootstrap import may_bootstrap
-from torchtitan_diloco.outer.compared import describe_differences
 from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.outer.lineage import loses_to, several_ends
+from torchtitan_diloco.outer.history.amendments import amended, differences, differing_values
+from torchtitan_diloco.outer.history.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.history.lineage import loses_to, several_ends
+from torchtitan_diloco.outer.history.membership import RUNNING, WAITING
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
+from torchtitan_diloco.outer.spec import describe_differences
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.tracebacks import drop_tracebacks
+from torchtitan_diloco.util.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 
@@ -378,7 +378,7 @@ class Rendezvous:
         return Joined(self._hello.step)
 
     def several_ends(self, state: OuterState) -> str:
-        """Apply ``outer.lineage.several_ends`` to the reachable peers."""
+        """Apply ``outer.history.lineage.several_ends`` to the reachable peers."""
         others = {}
         for peer in self._others():
             with (

@@ -15,7 +15,7 @@ from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, Outbox
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 from torchtitan_diloco.exchange.gloo.membership import Peer
-from torchtitan_diloco.exchange.peer.effects import (
+from torchtitan_diloco.exchange.peer.messages import (
     Abandon,
     Effect,
     Finished,
@@ -25,14 +25,14 @@ from torchtitan_diloco.exchange.peer.effects import (
     Send,
     Transfer,
 )
-from torchtitan_diloco.exchange.peer.messages import Epoch, Message
+from torchtitan_diloco.exchange.peer.peer_messages import Epoch, Message
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import Hello, Merge, Outcome, Waiting
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterStep
-from torchtitan_diloco.runtime import end_training_unless, start_thread, threading, time
+from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 
 logger = logging.getLogger(__name__)
 

@@ -1,8 +1,8 @@
 """Decide whether a joining island starts, continues or ends its run, or waits. Nothing here does I/O.
 
 ``decide`` is the whole rule, and ``tests/unit/exchange/gloo/test_start_rule.py`` has a table of its cases. It draws on the
-islands that are present, on the saved membership (``outer.saved_membership``), and on the marks that absent islands have
-left at the Lighthouse (``net.run_marks``). ``starter.Starter`` gathers these facts and carries the decision out.
+islands that are present, on the saved membership (``outer.history.membership``), and on the marks that absent islands have
+left at the Lighthouse (``net.marks``). ``starter.Starter`` gathers these facts and carries the decision out.
 
 The rule gives a trained history up only if the user has created the override file, or for a history with more tokens.
 It never continues a history that a rollback has discarded, unless the user asks for that and no other is left.
@@ -26,11 +26,11 @@ from torchtitan_diloco.net.mark_queries import (
     marks_of_run,
     standing_end,
 )
-from torchtitan_diloco.net.run_marks import Mark
-from torchtitan_diloco.outer.bootstrap import awaited, may_bootstrap
-from torchtitan_diloco.outer.origin import AWAITED, RANDOM, Origin
-from torchtitan_diloco.outer.rollback import Rollback, since, unpack
-from torchtitan_diloco.outer.saved_membership import SavedMembership
+from torchtitan_diloco.net.marks import Mark
+from torchtitan_diloco.outer.history.bootstrap import awaited, may_bootstrap
+from torchtitan_diloco.outer.history.membership import SavedMembership
+from torchtitan_diloco.outer.history.origin import AWAITED, RANDOM, Origin
+from torchtitan_diloco.outer.history.rollback import Rollback, since, unpack
 
 GUIDE = "docs/guides/lighthouse.md#go-on-without-a-site"
 REPEAT_GUIDE = "docs/guides/lighthouse.md#start-a-run-or-repeat-it"
@@ -103,7 +103,7 @@ class Facts:
         has_target, has_snapshot: Whether that is their target, and whether it has any checkpoint or milestone.
         abandoned_term: The term of the latest takeover that a user has asked for. It has given up all earlier terms.
         founder: The island that starts a new run alone, if there is one.
-        found, num_islands, is_overdue: See ``outer.bootstrap``.
+        found, num_islands, is_overdue: See ``outer.history.bootstrap``.
         is_overridden: Whether the file ``override`` exists.
         may_overtake: ``lighthouse.overtake``, in a run with a token budget.
         together: Whether a launcher starts all islands, so that none has a chain to keep.

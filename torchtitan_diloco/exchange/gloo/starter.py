@@ -23,16 +23,16 @@ from torchtitan_diloco.net.mark_queries import (
     rollbacks_in,
     standing_end,
 )
-from torchtitan_diloco.net.run_marks import Mark
-from torchtitan_diloco.observe.requests import ask_again
-from torchtitan_diloco.outer.bootstrap import founder_of
-from torchtitan_diloco.outer.lineage import Fork, fork_at_takeover
-from torchtitan_diloco.outer.origin import UNKNOWN, Takeover, is_replaced
-from torchtitan_diloco.outer.rollback import since, united
-from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
+from torchtitan_diloco.net.marks import Mark
+from torchtitan_diloco.outer.history.bootstrap import founder_of
+from torchtitan_diloco.outer.history.lineage import Fork, fork_at_takeover
+from torchtitan_diloco.outer.history.membership import RUNNING, WAITING
+from torchtitan_diloco.outer.history.origin import UNKNOWN, Takeover, is_replaced
+from torchtitan_diloco.outer.history.rollback import since, united
 from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.store.amendment_requests import ask_again
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

@@ -4,17 +4,17 @@ import logging
 from collections.abc import Callable
 
 from torchtitan_diloco.errors import RunRepeated
-from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.handover import Handover
 from torchtitan_diloco.exchange.gloo.published_state import PublishedState
 from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
+from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome, Waiting
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.util.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from contextlib import suppress
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.net.marks import replica_ages
 from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.net.run_marks import replica_ages
 
 READ_S = 10.0
 _NAME = re.compile(r"island_(\d+):sync-(\w+):")

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import torch
 
-from torchtitan_diloco.address import advertised
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
@@ -31,7 +30,8 @@ from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.network import advertised
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.inbox import Status
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.util.runtime import threading, time
 
 T = TypeVar("T")
 

@@ -13,8 +13,8 @@ def open_mailbox(
     status: Status, run_id: str, awake: Callable[[], bool],
 ) -> Mailbox:  # fmt: skip
     """Raises UserError if the route is not configured or cannot start."""
-    from torchtitan_diloco.exchange.gossip.direct import DirectMailbox
     from torchtitan_diloco.exchange.gossip.relay import RelayMailbox
+    from torchtitan_diloco.exchange.gossip.remote import DirectMailbox
     from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 
     if transport.traits.hub_http:

@@ -13,14 +13,14 @@ from torchtitan_diloco.errors import HubRefusal, UserError, WrongToken
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.http_client import CHECKSUM
-from torchtitan_diloco.net.hub_auth import token_remedy
+from torchtitan_diloco.net.http.client import CHECKSUM
+from torchtitan_diloco.net.http.hub_auth import token_remedy
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, key_of
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.util.runtime import threading, time
 
 DEPARTURE_S = 2.0  # to announce a departure
 DUPLICATE_TIMEOUTS = 4  # heartbeat timeouts after which another incarnation cannot be a dead predecessor

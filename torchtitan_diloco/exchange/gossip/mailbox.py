@@ -8,7 +8,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import end_training_unless, start_thread, threading
+from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading
 
 STREAMS = 8
 

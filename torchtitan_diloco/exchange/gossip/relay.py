@@ -11,13 +11,13 @@ from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportCo
 from torchtitan_diloco.exchange.gossip.http import HttpMailbox
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.http_client import CHECKSUM
+from torchtitan_diloco.net.http.client import CHECKSUM
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, key_of
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.runtime import threading, time
 from torchtitan_diloco.store.folder import HubPaths
+from torchtitan_diloco.util.runtime import threading, time
 
 CONNECTIONS = 256  # an upper limit; they are opened on demand
 

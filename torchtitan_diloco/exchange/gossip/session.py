@@ -6,7 +6,7 @@ from typing import Any, Self
 
 from torchtitan_diloco.exchange.gossip.channel import Channel
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 
 class Session(Channel):

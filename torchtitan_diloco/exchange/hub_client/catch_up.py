@@ -6,14 +6,14 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.durations import UsualDuration
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.durations import UsualDuration
+from torchtitan_diloco.util.runtime import time
 
 MEASURED = 3
 """Results that are timed before the log is compared with the state. The first may compile the outer step."""

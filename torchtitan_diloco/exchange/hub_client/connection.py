@@ -6,16 +6,16 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.hub_client.http import Link
 from torchtitan_diloco.exchange.hub_client.retry import RetryPolicy
+from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import (
     Waiting,
 )
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_protocol import Ranges
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.util.runtime import threading, time
 
 
 class Connection:

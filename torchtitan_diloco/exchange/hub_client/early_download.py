@@ -21,10 +21,10 @@ from torchtitan_diloco.net.hub_protocol import PollLog, StateOffer
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer.history.rollback import generation_of, standing
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.rollback import generation_of, standing
 from torchtitan_diloco.outer.state import StateStorage
-from torchtitan_diloco.runtime import report_only, start_thread, threading
+from torchtitan_diloco.util.runtime import report_only, start_thread, threading
 
 logger = logging.getLogger(__name__)
 

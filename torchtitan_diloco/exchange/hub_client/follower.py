@@ -12,7 +12,7 @@ from torchtitan_diloco.net.hub_protocol import Announcement, PollLog, PollRounds
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.moments import new_averages
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import threading
+from torchtitan_diloco.util.runtime import threading
 
 
 class Source(Protocol):

@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 from torchtitan_diloco.errors import HubRefusal, HubUnavailable, OtherDefaults, UserError, WrongToken
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_auth import token_remedy
+from torchtitan_diloco.net.http.hub_auth import token_remedy
 from torchtitan_diloco.net.hub_protocol import Problem
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

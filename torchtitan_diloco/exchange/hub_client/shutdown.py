@@ -11,7 +11,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.runtime import report_only, start_thread, time
+from torchtitan_diloco.util.runtime import report_only, start_thread, time
 
 logger = logging.getLogger(__name__)
 

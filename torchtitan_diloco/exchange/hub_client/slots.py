@@ -28,9 +28,9 @@ from torchtitan_diloco.net.hub_protocol import (
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.outcome import Cause, SlotResult
 from torchtitan_diloco.outer.quorum import Header
-from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterStep
-from torchtitan_diloco.runtime import start_thread, threading, time
+from torchtitan_diloco.util.runtime import start_thread, threading, time
+from torchtitan_diloco.util.schema import convert
 
 POLL_S = 2.0  # long-poll duration for an outcome
 STALL_S = 60.0  # a stopping island gives up an upload that makes no progress for this long

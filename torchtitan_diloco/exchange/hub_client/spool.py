@@ -23,7 +23,6 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.http import Link
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Hello, Merge, register_transport
-from torchtitan_diloco.net.auth_tokens import TokenFile
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_protocol import (
@@ -52,10 +51,11 @@ from torchtitan_diloco.net.spool_files import (
     read_piece,
 )
 from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import ShardedTensor, chunks_of, write_bytes
-from torchtitan_diloco.runtime import threading, time
+from torchtitan_diloco.util.runtime import threading, time
 
 ASK_S = 2.0  # wait for a response before reporting it as pending
 LOOK_S = 0.25  # folder polling interval

@@ -14,7 +14,7 @@ from torchtitan_diloco.net.hub_protocol import Admitted, Leave, PollLog, StateOf
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 HUB_SOURCE = -1
 """Source id of the hub in heal events."""

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.config.timeouts import OFFLINE_S
+from torchtitan_diloco.config.validation.config_timeouts import OFFLINE_S
 from torchtitan_diloco.errors import OtherDefaults, UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
@@ -36,8 +36,8 @@ from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState, OuterStep
-from torchtitan_diloco.runtime import time
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

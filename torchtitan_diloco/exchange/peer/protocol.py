@@ -16,8 +16,8 @@ from dataclasses import replace
 
 import torch
 
-from torchtitan_diloco.exchange.peer.effects import Abandon, Effect, Finished, Offer, Phase, Renew, Send
-from torchtitan_diloco.exchange.peer.messages import Announce, Answer, Ask, Confirm, Epoch, Message
+from torchtitan_diloco.exchange.peer.messages import Abandon, Effect, Finished, Offer, Phase, Renew, Send
+from torchtitan_diloco.exchange.peer.peer_messages import Announce, Answer, Ask, Confirm, Epoch, Message
 from torchtitan_diloco.exchange.peer.transfer_plan import first_transfer, second_transfer
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution

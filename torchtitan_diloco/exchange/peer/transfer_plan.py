@@ -5,7 +5,7 @@ from typing import cast
 
 import torch
 
-from torchtitan_diloco.exchange.peer.effects import Offer, Stage, Transfer
+from torchtitan_diloco.exchange.peer.messages import Offer, Stage, Transfer
 from torchtitan_diloco.exchange.transport import Merge
 from torchtitan_diloco.outer.merge.slices import FEW, Division, owners
 from torchtitan_diloco.outer.merge.tensor_merger import TensorMerger

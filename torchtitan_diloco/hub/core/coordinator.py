@@ -32,13 +32,13 @@ from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import key_of_state
-from torchtitan_diloco.outer.amendments import TOKENS, amended
 from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.outer.history.amendments import TOKENS, amended
 from torchtitan_diloco.outer.outcome import Cause
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import MissingPlugin
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 
 class Hub:

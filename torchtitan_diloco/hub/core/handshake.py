@@ -20,12 +20,12 @@ from torchtitan_diloco.net.hub_protocol import (
     TakeState,
     Wait,
 )
-from torchtitan_diloco.outer.lineage import require_one_beginning
-from torchtitan_diloco.outer.origin import AWAITED, origin_of
+from torchtitan_diloco.outer.history.lineage import require_one_beginning
+from torchtitan_diloco.outer.history.origin import AWAITED, origin_of
+from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.outer.state import OuterState, is_over, keeps_own
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 
 class Handshake:

@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, Literal
 
-from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
+from torchtitan_diloco.hub.storage.island_records import IncarnationLog
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.outer.history.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.rollback import generation_of
 
 
 class Phase(Enum):

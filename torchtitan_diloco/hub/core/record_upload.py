@@ -3,13 +3,13 @@
 import logging
 from functools import partial
 
-from torchtitan_diloco.checkpoint.model_record import MAX_PACKED_BYTES, ModelRecord
 from torchtitan_diloco.hub.storage.store import Store
 from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.identity import identity_in
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.store.model_record import MAX_PACKED_BYTES, ModelRecord
 
 logger = logging.getLogger(__name__)
 

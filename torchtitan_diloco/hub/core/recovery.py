@@ -10,9 +10,9 @@ from torchtitan_diloco.hub.storage.store import StoredState
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.state_key import state_key
-from torchtitan_diloco.outer.lineage import have_diverged, takes_precedence
+from torchtitan_diloco.outer.history.lineage import have_diverged, takes_precedence
+from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.merge.merger import Merger
-from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 
 logger = logging.getLogger(__name__)

@@ -22,10 +22,10 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.hub_protocol import Announcement, Consumed, Pending, Unknown, Withdrawn
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.leases import Leases
-from torchtitan_diloco.outer.lineage import MARK
+from torchtitan_diloco.outer.history.lineage import MARK
 from torchtitan_diloco.outer.outcome import IDLE, Cause
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, contested_claims
+from torchtitan_diloco.outer.samples.leases import Leases
 
 Script = Mapping[int, Collection[int]]
 """Slot -> islands whose submissions it consumes, from an event tape."""

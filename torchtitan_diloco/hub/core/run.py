@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import torch
 
-from torchtitan_diloco.checkpoint.milestones import step_at
 from torchtitan_diloco.hub.core.amendment_queue import AmendmentQueue
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.receipts import ReceiptLog
@@ -20,17 +19,18 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer import model_outputs
-from torchtitan_diloco.outer.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.budget import highest_budget
 from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.outer.history.amendments import TOKENS, Amendment
+from torchtitan_diloco.outer.history.lineage import have_diverged
+from torchtitan_diloco.outer.history.rollback import is_undone
 from torchtitan_diloco.outer.identity import as_settings, identity_in
-from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.outcome import NOT_FINITE, Cause
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.receipts import Receipts
-from torchtitan_diloco.outer.rollback import is_undone
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
+from torchtitan_diloco.store.milestones import step_at
 
 REMEMBERED = 256  # slot outcomes retained for late requests
 PAUSE_S = 5.0  # within which a joining island asks again

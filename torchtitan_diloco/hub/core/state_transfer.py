@@ -19,10 +19,10 @@ from torchtitan_diloco.net.chunks import CHUNK_S, CONNECT_S
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.description import extra_names
-from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
+from torchtitan_diloco.outer.history.lineage import have_diverged, tokens_of
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState, combine
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

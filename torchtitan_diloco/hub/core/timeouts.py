@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from torchtitan_diloco.config.schema.diloco import HubConfig
 from torchtitan_diloco.outer.stretch import MAX_STRETCH
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 HOUR_S = 3600.0
 WINDOWS = 2.0  # sync intervals to wait for an island: the current one, plus one as margin

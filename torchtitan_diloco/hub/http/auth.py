@@ -6,10 +6,10 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 
-from torchtitan_diloco.net.auth_tokens import OPERATOR, OWNER, READER, account_digests, digest, proof_of
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.hub_auth import client_proof, server_proof
+from torchtitan_diloco.net.http.hub_auth import client_proof, server_proof
 from torchtitan_diloco.net.run_key import matches
+from torchtitan_diloco.net.tokens import OPERATOR, OWNER, READER, account_digests, digest, proof_of
 from torchtitan_diloco.store.folder import island_name
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class Access:
         return self._tokens is None or not self._tokens.keys().isdisjoint({OWNER, island_name(island)})
 
     def answer(self, challenge: str, proof: str, peer: str) -> str:
-        """Prove to a client that this server holds its token; see ``net.hub_auth``. Raises as ``check`` does."""
+        """Prove to a client that this server holds its token; see ``net.http.hub_auth``. Raises as ``check`` does."""
         for key in (self._tokens or account_digests()).values():
             if matches(proof, client_proof(key, challenge)):
                 return server_proof(key, challenge)

@@ -13,9 +13,9 @@ from starlette.requests import ClientDisconnect
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from torchtitan_diloco.hub.http.limits import RequestLimits, TimeoutProtocol
-from torchtitan_diloco.net.http_body import BODY_THREADS, CHUNK_LIMIT
-from torchtitan_diloco.net.http_server import HEADERS_LIMIT, http_server
-from torchtitan_diloco.net.server_socket import ServerSocket, server_socket
+from torchtitan_diloco.net.http.body import BODY_THREADS, CHUNK_LIMIT
+from torchtitan_diloco.net.http.server import HEADERS_LIMIT, http_server
+from torchtitan_diloco.net.http.server_socket import ServerSocket, server_socket
 
 LARGE = 128 << 10
 """Bytes from which a thread is cheaper than the event loop."""

@@ -1,4 +1,4 @@
-"""The route by which a server proves that it holds a client's token. ``net.hub_auth`` is the client's side."""
+"""The route by which a server proves that it holds a client's token. ``net.http.hub_auth`` is the client's side."""
 
 from collections.abc import Callable, Mapping
 
@@ -8,8 +8,8 @@ from starlette.routing import Route
 
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.http_server import peer_of, rejection
-from torchtitan_diloco.net.hub_auth import CHALLENGE, PROOF
+from torchtitan_diloco.net.http.hub_auth import CHALLENGE, PROOF
+from torchtitan_diloco.net.http.server import peer_of, rejection
 
 
 def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = dict) -> Route:

@@ -15,7 +15,7 @@ from starlette.routing import Route
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import READERS, Access
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.http_server import peer_of
+from torchtitan_diloco.net.http.server import peer_of
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.page import render

@@ -12,8 +12,8 @@ import uvicorn
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.net.auth_tokens import read_tokens
-from torchtitan_diloco.net.tls import server_context
+from torchtitan_diloco.net.http.tls import server_context
+from torchtitan_diloco.net.tokens import read_tokens
 
 logger = logging.getLogger(__name__)
 

@@ -30,9 +30,9 @@ from torchtitan_diloco.hub.http.status import status_of
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.net.errors import Busy, Kind, RequestError
-from torchtitan_diloco.net.http_body import body_of, chunk_of, query, shared_json, take_chunk
-from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header
-from torchtitan_diloco.net.http_server import peer_of, problem, rejection
+from torchtitan_diloco.net.http.body import body_of, chunk_of, query, shared_json, take_chunk
+from torchtitan_diloco.net.http.client import EPOCH, INCARNATION, ISLAND, RUN, as_header
+from torchtitan_diloco.net.http.server import peer_of, problem, rejection
 from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.net.hub_protocol import (
     THIS_RELEASE,
@@ -50,7 +50,7 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message, whole
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import MissingPlugin
-from torchtitan_diloco.runtime import OnFailure, follow, report_only
+from torchtitan_diloco.util.runtime import OnFailure, follow, report_only
 
 logger = logging.getLogger(__name__)
 

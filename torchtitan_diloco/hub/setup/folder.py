@@ -15,12 +15,12 @@ from pathlib import Path
 import tomli_w
 
 from torchtitan_diloco.config.schema.diloco import HubConfig
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_authority, require_hosts
-from torchtitan_diloco.listening import url_of
-from torchtitan_diloco.net.auth_tokens import OPERATOR, READER, read_token_table
+from torchtitan_diloco.net.tokens import OPERATOR, READER, read_token_table
 from torchtitan_diloco.store.folder import island_name
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.listening import url_of
 
 CONFIG, TOKENS, SITES = "hub.toml", "tokens.toml", "sites"
 CA_CERT, CA_KEY, CERT, KEY = "ca.pem", "ca.key", "hub.pem", "hub.key"

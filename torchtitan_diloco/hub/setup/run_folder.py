@@ -26,10 +26,10 @@ from torchtitan_diloco.hub.setup.folder import (
     HubFolder,
     new_token,
 )
-from torchtitan_diloco.hub.storage.ownership import owner_of
-from torchtitan_diloco.net.auth_tokens import OPERATOR, READER
 from torchtitan_diloco.net.reachability import needs_hub
+from torchtitan_diloco.net.tokens import OPERATOR, READER
 from torchtitan_diloco.store.folder import island_name
+from torchtitan_diloco.store.hub_state import owner_of
 
 
 class RunHubFolder(HubFolder):

@@ -5,11 +5,11 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.durable import sync
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
-from torchtitan_diloco.outer.rollback import Rollback, generation_of
+from torchtitan_diloco.outer.history.rollback import Rollback, generation_of
+from torchtitan_diloco.store import milestones
 from torchtitan_diloco.store.folder import DISCARDED, HubPaths
+from torchtitan_diloco.util.files import sync
 
 
 def keep_state(folder: Path, parts: TensorFiles, generation: int) -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import msgspec
 
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.store.folder import HubPaths
+from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 

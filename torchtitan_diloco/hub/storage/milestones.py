@@ -14,8 +14,14 @@ from typing import Any
 import torch
 import xxhash
 
-from torchtitan_diloco.checkpoint.commit_marker import hashed
-from torchtitan_diloco.checkpoint.milestones import (
+from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.hub.storage.tensor_files import PINNED, TensorFiles
+from torchtitan_diloco.outer.history.origin import first_step
+from torchtitan_diloco.outer.identity import Identity, changed, identity_in
+from torchtitan_diloco.outer.spec import FINGERPRINT
+from torchtitan_diloco.store.commit_marker import hashed
+from torchtitan_diloco.store.folder import ANY_STEP, DISCARDED, MILESTONES, HubPaths, step_name
+from torchtitan_diloco.store.milestones import (
     Content,
     Milestone,
     MilestoneWriter,
@@ -24,13 +30,7 @@ from torchtitan_diloco.checkpoint.milestones import (
     read_milestone,
     write_description,
 )
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
-from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.hub.storage.tensor_files import PINNED, TensorFiles
-from torchtitan_diloco.outer.compared import FINGERPRINT
-from torchtitan_diloco.outer.identity import Identity, changed, identity_in
-from torchtitan_diloco.outer.origin import first_step
-from torchtitan_diloco.store.folder import ANY_STEP, DISCARDED, MILESTONES, HubPaths, step_name
+from torchtitan_diloco.store.model_record import ModelRecord
 
 logger = logging.getLogger(__name__)
 

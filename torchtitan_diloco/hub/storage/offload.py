@@ -9,7 +9,7 @@ from typing import Protocol
 import torch
 
 from torchtitan_diloco.hub.storage.store import report_failed_write
-from torchtitan_diloco.runtime import follow
+from torchtitan_diloco.util.runtime import follow
 
 logger = logging.getLogger(__name__)
 

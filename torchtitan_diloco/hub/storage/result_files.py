@@ -6,8 +6,8 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.util.files import write_whole
 
 KEY = 32 * "[0-9a-f]"  # glob pattern of a state key
 

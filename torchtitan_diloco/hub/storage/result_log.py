@@ -13,14 +13,14 @@ from pathlib import Path
 
 import torch
 
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.hub.storage.result_files import KEY, ResultFiles
 from torchtitan_diloco.hub.storage.store import report_failed_write
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import follow
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.runtime import follow
 
 logger = logging.getLogger(__name__)
 

@@ -35,13 +35,10 @@ import msgspec
 import torch
 import xxhash
 
-from torchtitan_diloco.checkpoint.milestones import Milestone, milestones
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import OtherRelease, Resumable, UserError, unwritable
 from torchtitan_diloco.hub.remote_tensor import digest_of
 from torchtitan_diloco.hub.storage import discarded
-from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
+from torchtitan_diloco.hub.storage.island_records import IncarnationLog
 from torchtitan_diloco.hub.storage.journal import JournalIndex, checked, with_checksum
 from torchtitan_diloco.hub.storage.milestones import HubMilestones
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
@@ -49,13 +46,16 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
 from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
+from torchtitan_diloco.outer.history.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.identity import Identity
 from torchtitan_diloco.outer.registry import MissingPlugin, PluginError
-from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.runtime import report_only, start_thread
 from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.store.hub_terms import FORMAT, NewerFormat, current_manifest
+from torchtitan_diloco.store.milestones import Milestone, milestones
+from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 

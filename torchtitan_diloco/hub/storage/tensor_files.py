@@ -7,14 +7,14 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.commit_marker import hashed
-from torchtitan_diloco.durable import DIRECT_BYTES, sync, write_whole
 from torchtitan_diloco.net.hub_messages import RunSpec
-from torchtitan_diloco.outer import safetensors_io
+from torchtitan_diloco.outer import tensor_files
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.offload import mapped_copy
+from torchtitan_diloco.store import milestones
+from torchtitan_diloco.store.commit_marker import hashed
 from torchtitan_diloco.store.folder import ANY_STEP, MILESTONES
+from torchtitan_diloco.util.files import DIRECT_BYTES, sync, write_whole
 
 CHECKSUM = "xxh3_128"
 PINNED = "workers"
@@ -37,7 +37,7 @@ class TensorFiles:
         path = self._folder / entry["file"]
         try:
             with open(path, "rb") as file:
-                tensor, _ = safetensors_io.read(name, iter(lambda: file.read(safetensors_io.PIECE), b""))
+                tensor, _ = tensor_files.read(name, iter(lambda: file.read(tensor_files.PIECE), b""))
         except (ValueError, OSError) as error:
             raise ValueError(f"{path} is damaged: {error}") from error
         if checksum(tensor) != entry[CHECKSUM]:
@@ -48,9 +48,9 @@ class TensorFiles:
         """Write a tensor durably and return its manifest entry. Raises OSError."""
         # Only a restart reads the state again, so it must not push the result log out of the page cache.
         write_whole(
-            self._folder / file, safetensors_io.write(name, tensor), direct=tensor.nbytes >= DIRECT_BYTES
+            self._folder / file, tensor_files.write(name, tensor), direct=tensor.nbytes >= DIRECT_BYTES
         )
-        return {"file": file, "bytes": safetensors_io.length(name, tensor), CHECKSUM: checksum(tensor)}
+        return {"file": file, "bytes": tensor_files.length(name, tensor), CHECKSUM: checksum(tensor)}
 
     def offload(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return an equal tensor that a temporary file backs. Raises OSError."""

@@ -36,7 +36,7 @@ from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.workers.service import FENCED, START
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.http_client import (
+from torchtitan_diloco.net.http.client import (
     CHECKSUM,
     INCARNATION,
     ISLAND,
@@ -45,15 +45,15 @@ from torchtitan_diloco.net.http_client import (
     direct_async_client,
     direct_client,
 )
+from torchtitan_diloco.net.http.tls import distrust
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Problem, Release
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.tls import distrust
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
-from torchtitan_diloco.process import Child
+from torchtitan_diloco.util.process import Child
 
 logger = logging.getLogger(__name__)
 

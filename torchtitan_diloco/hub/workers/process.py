@@ -18,13 +18,13 @@ from torchtitan_diloco.hub.http.bodies import server_of
 from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.service import WorkerService
-from torchtitan_diloco.listening import bind, url_of
-from torchtitan_diloco.net.auth_tokens import hub_digests, read_secret
-from torchtitan_diloco.net.http_server import ListeningSocket
-from torchtitan_diloco.net.tls import check_certificate, client_context
-from torchtitan_diloco.observe.logs import log_to_stderr
-from torchtitan_diloco.process import Child, die_with_parent
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.net.http.server import ListeningSocket
+from torchtitan_diloco.net.http.tls import check_certificate, client_context
+from torchtitan_diloco.net.tokens import hub_digests, read_secret
+from torchtitan_diloco.util.listening import bind, url_of
+from torchtitan_diloco.util.logs import log_to_stderr
+from torchtitan_diloco.util.process import Child, die_with_parent
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 
 @dataclass(frozen=True, slots=True)

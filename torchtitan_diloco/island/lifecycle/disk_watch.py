@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.commit_marker import complete_checkpoints
-from torchtitan_diloco.checkpoint.disk_space import little_space
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.commit_marker import complete_checkpoints
+from torchtitan_diloco.store.disk_space import little_space
+from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import DELETED, UNFINISHED
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 CHECK_S = 120.0
 

@@ -10,7 +10,7 @@ from functools import wraps
 from types import FrameType
 from typing import Any, Literal, ParamSpec, TypeVar
 
-from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.util.process import die_with_parent
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -15,9 +15,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.observe.events import write_json
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.events import write_json
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 BEAT_S = 5.0
 STALE_S = 30.0

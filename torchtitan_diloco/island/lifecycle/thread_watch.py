@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.runtime import ThreadFailure, describe_failure, failures, watching_threads
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.util.runtime import ThreadFailure, describe_failure, failures, watching_threads
 
 
 @contextmanager

@@ -11,15 +11,15 @@ from typing import Any
 
 import psutil
 
-from torchtitan_diloco.config.parsing.times import epoch_seconds
 from torchtitan_diloco.config.schema.diloco import WalltimeConfig
-from torchtitan_diloco.durations import UsualDuration
 from torchtitan_diloco.errors import JobTooShort, UserError
 from torchtitan_diloco.observe.reading import EventTail
-from torchtitan_diloco.process import LAUNCHER_PID
-from torchtitan_diloco.runtime import report_only, start_thread
 from torchtitan_diloco.store.folder import IslandPaths
-from torchtitan_diloco.units import size
+from torchtitan_diloco.util.durations import UsualDuration
+from torchtitan_diloco.util.process import LAUNCHER_PID
+from torchtitan_diloco.util.runtime import report_only, start_thread
+from torchtitan_diloco.util.times import epoch_seconds
+from torchtitan_diloco.util.units import size
 
 logger = logging.getLogger(__name__)
 

@@ -13,11 +13,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.island.lifecycle.stacks import LOOK_S as STACKS_S
 from torchtitan_diloco.observe.heartbeats import heartbeat
-from torchtitan_diloco.observe.stacks import LOOK_S as STACKS_S
-from torchtitan_diloco.runtime import report_only, start_thread
+from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 

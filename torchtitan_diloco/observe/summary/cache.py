@@ -15,15 +15,21 @@ import msgspec
 import xxhash
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
-from torchtitan_diloco.paths import cache_folder
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.paths import cache_folder
 
 EDGE_BYTES = 1 << 16
 """The bytes that are compared at each end of the summarized part of a log."""
 _CHECKSUM_BYTES = 16
-_SOURCES = ("observe/summary/*.py", "observe/*.py", "config/traits.py", "durations.py")
+_SOURCES = (
+    "observe/summary/*.py",
+    "observe/*.py",
+    "store/events.py",
+    "config/traits.py",
+    "util/durations.py",
+)
 
 
 class _Stored(msgspec.Struct):

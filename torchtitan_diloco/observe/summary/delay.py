@@ -3,9 +3,9 @@
 from msgspec import Struct
 
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.durations import usual_s
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.model import RECENT, Summary
+from torchtitan_diloco.util.durations import usual_s
 
 
 class DelayMeter(Struct):

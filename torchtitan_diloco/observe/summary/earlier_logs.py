@@ -7,11 +7,11 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from torchtitan_diloco.observe.figures import TokenCounts, total
 from torchtitan_diloco.observe.summary.builder import outage_cause
 from torchtitan_diloco.observe.summary.model import LATEST, POINTS, Sample, Summary, Totals
 from torchtitan_diloco.observe.summary.rollbacks import rolled_back
 from torchtitan_diloco.observe.summary.series import Series, Timeline
-from torchtitan_diloco.observe.tokens import TokenCounts, total
 
 MOST_LOGS = 4
 """The earlier logs that are kept apart. A late report from one of them, or its return from a backup, counts only once."""

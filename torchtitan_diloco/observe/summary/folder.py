@@ -13,14 +13,14 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.chain_record import is_chain_stopped, read_chain
-from torchtitan_diloco.observe.events import ALL_REJECTED
-from torchtitan_diloco.observe.requests import unsent_scale
-from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.island_log import IslandLog
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run, Summary
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
 from torchtitan_diloco.observe.summary.stored import Received, load_hub_report, load_hub_state, load_reports
+from torchtitan_diloco.store.amendment_requests import unsent_scale
+from torchtitan_diloco.store.events import ALL_REJECTED
 from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths
+from torchtitan_diloco.store.rollback_requests import requested_rollbacks
 
 PARALLEL_BYTES = 32 << 20
 PROCESSES = 4

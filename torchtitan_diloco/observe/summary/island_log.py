@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from torchtitan_diloco.observe.chain_record import ChainRecord, is_chain_stopped, read_chain
 from torchtitan_diloco.observe.reading import complete_length
-from torchtitan_diloco.observe.rollback_requests import requested_generation
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.cache import load_summary, store_summary
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport
 from torchtitan_diloco.observe.summary.records import decode
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_of
+from torchtitan_diloco.store.rollback_requests import requested_generation
 
 BLOCK = 128 << 10  # bytes decoded at once, which holds the GIL
 STORE_BYTES = 1 << 20

@@ -9,11 +9,11 @@ from typing import Annotated
 from msgspec import Meta, Struct, field
 
 from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S, AlertsConfig
-from torchtitan_diloco.durations import usual_s
+from torchtitan_diloco.observe.figures import TokenCounts
 from torchtitan_diloco.observe.summary.series import Series, Timeline
 from torchtitan_diloco.observe.summary.watch import Watch
-from torchtitan_diloco.observe.tokens import TokenCounts
-from torchtitan_diloco.store.migrations import events as migrations
+from torchtitan_diloco.store.migrations import records as migrations
+from torchtitan_diloco.util.durations import usual_s
 
 POINTS = 128
 """Default limit on the length of a curve."""

@@ -7,8 +7,8 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
-from torchtitan_diloco.observe.tokens import TokenCounts
-from torchtitan_diloco.store.migrations import events as migrations
+from torchtitan_diloco.observe.figures import TokenCounts
+from torchtitan_diloco.store.migrations import records as migrations
 
 
 class Record(msgspec.Struct, tag_field="event", tag=str.lower, kw_only=True, gc=False):

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.model import Run, Summary
-from torchtitan_diloco.outer.rollback import Rollback
+from torchtitan_diloco.outer.history.rollback import Rollback
 
 
 def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:

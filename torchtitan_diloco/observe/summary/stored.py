@@ -7,11 +7,11 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.observe.summary.earlier_logs import earlier_logs, joined
 from torchtitan_diloco.observe.summary.model import HubReport, HubState, IslandReport, Summary
 from torchtitan_diloco.store.folder import HubPaths
-from torchtitan_diloco.store.migrations import events as migrations
+from torchtitan_diloco.store.migrations import records as migrations
+from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S
-from torchtitan_diloco.units import duration
+from torchtitan_diloco.util.units import duration
 
 LEAST_S, INTERVALS = 540.0, 2.5
 """The limit on a link without delay. Both leave time to push the alert within ten minutes or three sync intervals."""

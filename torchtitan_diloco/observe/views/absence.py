@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from torchtitan_diloco.observe.events import ALL_REJECTED, NO_DATA, NOT_JOINED
 from torchtitan_diloco.observe.summary.model import FRESH_S, Fault, Run
 from torchtitan_diloco.observe.summary.watch import Activity, Facts, Watch, judge
 from torchtitan_diloco.observe.views.states import running, state_of
+from torchtitan_diloco.store.events import ALL_REJECTED, NO_DATA, NOT_JOINED
 
 ACTIVITIES: dict[str, Activity] = {
     "unknown": "ended", "done": "ended", "failed": "ended", "out of data": "ended", "retired": "ended",

@@ -10,7 +10,7 @@ from torchtitan_diloco.observe.views.shares import RecentMerges
 from torchtitan_diloco.observe.views.states import advancing, state_of, tokens_per_s
 from torchtitan_diloco.observe.views.tables import Row
 from torchtitan_diloco.outer.budget import other_budget
-from torchtitan_diloco.units import duration
+from torchtitan_diloco.util.units import duration
 
 FASTER = 0.8
 """An island drives the clock if its step takes less than this share of another's."""

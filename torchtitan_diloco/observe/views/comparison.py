@@ -4,9 +4,10 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from statistics import fmean
 
-from torchtitan_diloco.observe.summary.clocks import hub_zero
 from torchtitan_diloco.observe.summary.model import Fault, Run
 from torchtitan_diloco.observe.views.absence import faults_of
+from torchtitan_diloco.observe.views.clocks import hub_zero
+from torchtitan_diloco.observe.views.curves import Point, Progress
 from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation, source_table
 from torchtitan_diloco.observe.views.loss_spans import spikes
@@ -22,7 +23,6 @@ from torchtitan_diloco.observe.views.page import (
     table,
     time_axis,
 )
-from torchtitan_diloco.observe.views.progress import Point, Progress
 from torchtitan_diloco.observe.views.states import state_of
 from torchtitan_diloco.observe.views.status import run_status, warnings_of
 from torchtitan_diloco.observe.views.tables import (
@@ -35,7 +35,7 @@ from torchtitan_diloco.observe.views.tables import (
     to_csv,
 )
 from torchtitan_diloco.observe.views.tokens import accounts_of, run_account, token_fields
-from torchtitan_diloco.units import duration, size
+from torchtitan_diloco.util.units import duration, size
 
 DECISION = (
     Column("run", "run"),

@@ -7,11 +7,11 @@ from textwrap import wrap
 
 import numpy as np
 
-from torchtitan_diloco.observe.summary.clocks import hub_zero, start_times
 from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Summary, Totals
 from torchtitan_diloco.observe.summary.series import Series
 from torchtitan_diloco.observe.views.absence import faults_of
 from torchtitan_diloco.observe.views.alerts import alert_line
+from torchtitan_diloco.observe.views.clocks import hub_zero, start_times
 from torchtitan_diloco.observe.views.loss_spans import describe_held_out, spans_of, spikes
 from torchtitan_diloco.observe.views.node_hours import node_table
 from torchtitan_diloco.observe.views.page import (
@@ -38,7 +38,7 @@ from torchtitan_diloco.observe.views.status import (
     timeline_of,
     token_table,
 )
-from torchtitan_diloco.units import duration
+from torchtitan_diloco.util.units import duration
 
 STATE_COLORS = {
     "training": "#4cb389", "waiting": "#f2b134", "healing": "#2f6fde", "down": "#d95454", "unmerged": "#8e2bb5",

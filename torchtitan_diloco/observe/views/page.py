@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco.observe.views.tables import Table
-from torchtitan_diloco.units import time_unit
+from torchtitan_diloco.util.units import time_unit
 
 Json = dict[str, Any]
 Mark = tuple[float | None, float | None, str]

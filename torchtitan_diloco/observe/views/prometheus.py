@@ -7,8 +7,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from torchtitan_diloco.observe.figures import CAUSES
 from torchtitan_diloco.observe.summary.model import ACTIVE, STATES, Run
-from torchtitan_diloco.observe.tokens import CAUSES
 from torchtitan_diloco.observe.views.alerts import KINDS
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.observe.views.verdict import VERDICTS

@@ -1,9 +1,9 @@
 """The present state of an island and of a run, from how long ago they were last heard of."""
 
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.durations import usual_s
-from torchtitan_diloco.observe.events import NO_DATA
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
+from torchtitan_diloco.store.events import NO_DATA
+from torchtitan_diloco.util.durations import usual_s
 
 SILENT_S = 60.0
 """An island is silent after this long plus three logging intervals without an event."""

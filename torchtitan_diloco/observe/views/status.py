@@ -22,7 +22,7 @@ from torchtitan_diloco.observe.views.states import (
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, filled, loss, percent
 from torchtitan_diloco.observe.views.verdict import verdict_of
 from torchtitan_diloco.store.folder import IslandPaths
-from torchtitan_diloco.units import duration
+from torchtitan_diloco.util.units import duration
 
 COLUMNS = (
     Column("id", "island", count),

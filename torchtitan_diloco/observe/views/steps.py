@@ -4,9 +4,9 @@ from itertools import pairwise
 from typing import Any
 
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.durations import usual_s
 from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.states import advancing
+from torchtitan_diloco.util.durations import usual_s
 
 PARTS = 3
 """A job's pace is the median over this many parts of it, which leaves out one outage or rollback."""

@@ -8,10 +8,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.observe.events import NO_DATA
+from torchtitan_diloco.observe.figures import CAUSES, TokenCounts, total
 from torchtitan_diloco.observe.summary.model import LOSS_WINDOW, Run, Summary
-from torchtitan_diloco.observe.tokens import CAUSES, TokenCounts, total
 from torchtitan_diloco.observe.views.tables import Column, count
+from torchtitan_diloco.store.events import NO_DATA
 
 LOST_SHARE = 0.01
 """An island that loses more of its tokens to one cause gets a warning."""

@@ -11,7 +11,7 @@ from torchtitan_diloco.observe.views.alerts import Alert
 from torchtitan_diloco.observe.views.completion import completion_of, has_ended
 from torchtitan_diloco.observe.views.states import advancing, state_of
 from torchtitan_diloco.observe.views.tables import Row
-from torchtitan_diloco.units import duration
+from torchtitan_diloco.util.units import duration
 
 TRAINING = "training"
 WAITING = "waiting"

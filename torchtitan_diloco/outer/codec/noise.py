@@ -7,7 +7,7 @@ import hashlib
 
 import torch
 
-from torchtitan_diloco.outer.codec.constants import int32
+from torchtitan_diloco.outer.kernels.constants import int32
 
 # lowbias32, by C. Wellons: https://nullprogram.com/blog/2018/07/31/ (public domain). The step is 2^32 / golden ratio.
 STEP = 0x9E3779B9

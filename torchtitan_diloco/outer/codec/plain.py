@@ -9,8 +9,8 @@ import torch
 
 from torchtitan_diloco.outer.codec.codec import Codec, Kernel, Wire
 from torchtitan_diloco.outer.codec.compiled import FusedSums
-from torchtitan_diloco.outer.codec.constants import float32, int32
 from torchtitan_diloco.outer.codec.noise import Noise
+from torchtitan_diloco.outer.kernels.constants import float32, int32
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 import torch
 
 from torchtitan_diloco.outer.codec.codec import Codec, Kernel, Wire
-from torchtitan_diloco.outer.codec.constants import int32
 from torchtitan_diloco.outer.codec.integer import Quantizer
+from torchtitan_diloco.outer.kernels.constants import int32
 from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
 
 MAGNITUDE_BITS = 0x7FFFF000

@@ -12,7 +12,7 @@ from typing import TypeVar
 import torch
 
 from torchtitan_diloco.outer.merge.cost import TILE_THREADS
-from torchtitan_diloco.runtime import in_background
+from torchtitan_diloco.util.runtime import in_background
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

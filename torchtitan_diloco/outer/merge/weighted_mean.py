@@ -5,11 +5,11 @@ from dataclasses import dataclass, field, replace
 
 import torch
 
-from torchtitan_diloco.outer.adaptive import HeaviestDelta
 from torchtitan_diloco.outer.codec import Plan, SlicedPlan
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import LazyTiles, regrouped
 from torchtitan_diloco.outer.merge.consensus import ConsensusSums
+from torchtitan_diloco.outer.optim.adaptive import HeaviestDelta
 from torchtitan_diloco.outer.shares import Weight, weights
 
 

@@ -8,8 +8,8 @@ import numpy as np
 import torch
 
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER, VARIANCE, OuterSettings
+from torchtitan_diloco.outer.optim.schedule import Schedule
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -8,15 +8,15 @@ from typing import Self
 
 import torch
 
-from torchtitan_diloco.outer.adaptive import HeaviestDelta
-from torchtitan_diloco.outer.amendments import LR, MIN_LR_FACTOR, MOMENTUM, SCHEDULE, Amendment, at
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.buffers import Edges
 from torchtitan_diloco.outer.fragments import Fragment, Piece
+from torchtitan_diloco.outer.history.amendments import LR, MIN_LR_FACTOR, MOMENTUM, SCHEDULE, Amendment, at
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.norms import StepNorms
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.adaptive import HeaviestDelta
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
+from torchtitan_diloco.outer.optim.schedule import Schedule
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,9 @@ import torch
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.registry import PLUGIN_STATE, OuterContext, OuterSettings, outer_optimizer
 from torchtitan_diloco.outer.optim.reproducible import Reproducible
+from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.plugin_options import build_options
 from torchtitan_diloco.outer.registry import PluginError
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.plugin_options import require_dataclass
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Registry, import_plugin
 
@@ -23,7 +23,7 @@ OPTIONAL_KEYS = ("nesterov", "adaptive", "beta2", "eps", "weight_decay")
 
 
 class OuterSettings(Protocol):
-    """See ``config.schema.outer.OuterConfig``."""
+    """See ``config.schema.semi_sync.OuterConfig``."""
 
     name: str
     lr: float

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.data_path import BackgroundDataPath, DataPath
 from torchtitan_diloco.island.rank_pool import RankPool
+from torchtitan_diloco.net.outer_factory import build_merger
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.state import StateStorage
-from torchtitan_diloco.outer_factory import build_merger
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.gateways import checksum

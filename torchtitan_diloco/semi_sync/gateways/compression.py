@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import torch
 
-from torchtitan_diloco.config.schema.outer import merge_weight
+from torchtitan_diloco.config.schema.semi_sync import merge_weight
 from torchtitan_diloco.outer.codec import noise_seed
 from torchtitan_diloco.outer.codec.feedback import decayed
 from torchtitan_diloco.outer.delta import PseudoGradient

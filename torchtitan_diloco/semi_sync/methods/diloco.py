@@ -9,15 +9,15 @@ from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.kernels.flat_view import whole
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
-from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
-from torchtitan_diloco.semi_sync.entry_plan import Situation
+from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pace import PaceKeeper
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.streaming_loop import StreamingLoop
+from torchtitan_diloco.util.runtime import time
 
 
 @register_semi_sync("diloco")

@@ -9,8 +9,8 @@ import torch
 
 from torchtitan_diloco.data.auditing.ledger import ranges
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
-from torchtitan_diloco.semi_sync.budget import schedule_step, tokens_before
-from torchtitan_diloco.semi_sync.token_account import REPORT_STEPS
+from torchtitan_diloco.semi_sync.data.budget import schedule_step, tokens_before
+from torchtitan_diloco.semi_sync.data.token_account import REPORT_STEPS
 
 
 @register_semi_sync("none")

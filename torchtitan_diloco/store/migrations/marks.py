@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from torchtitan_diloco.outer.rollback import standing
+from torchtitan_diloco.outer.history.rollback import standing
 
 
 def from_numbers(

@@ -8,12 +8,12 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.tensors import modules_of_type
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.cpu.device import accelerator_present
 from torchtitan_diloco.titan.cpu.init import make_init_independent_of_sharding
-from torchtitan_diloco.titan.model_registry import comm_backend
-from torchtitan_diloco.titan.tensors import modules_of_type
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.titan.model.registry import comm_backend
+from torchtitan_diloco.util.versions import V04
 
 if V04:
     from torchtitan_diloco.titan.v04 import cpu as kernels

@@ -12,7 +12,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torchtitan.distributed.spmd_types import set_current_spmd_mesh
 
 from torchtitan_diloco.titan.api import ModelSpec, Module
-from torchtitan_diloco.titan.version import V04
+from torchtitan_diloco.util.versions import V04
 
 
 class WholeTensorInit:

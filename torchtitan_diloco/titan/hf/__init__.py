@@ -6,7 +6,7 @@ from typing import Any
 from torchtitan_diloco.config import hf_fields
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.version import INSTALL_TRANSFORMERS
+from torchtitan_diloco.util.versions import INSTALL_TRANSFORMERS
 
 
 def model_spec(model: ModelConfig) -> Any:

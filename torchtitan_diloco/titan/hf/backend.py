@@ -27,7 +27,7 @@ from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values, l
 from torchtitan_diloco.titan.hf.graphs import always_packed
 from torchtitan_diloco.titan.hf.parallel import parallelize_03, parallelize_05
 from torchtitan_diloco.titan.utils import canonical_fqn
-from torchtitan_diloco.titan.version import V05
+from torchtitan_diloco.util.versions import V05
 
 if TYPE_CHECKING or not V05:
     from torchtitan.protocols.model import BaseModel

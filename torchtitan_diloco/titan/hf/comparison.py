@@ -12,8 +12,8 @@ from torchtitan_diloco.titan.hf.building import Fields, brief
 from torchtitan_diloco.titan.hf.shrinking import VOCABULARY, WINDOW, completed, random_model, seeded, shrunk
 from torchtitan_diloco.titan.hf.sizes import misfit
 from torchtitan_diloco.titan.hf.structure import OTHER_MODEL, obstacle
-from torchtitan_diloco.titan.version import V05
-from torchtitan_diloco.units import first_names
+from torchtitan_diloco.util.units import first_names
+from torchtitan_diloco.util.versions import V05
 
 DOCUMENTS = (3 * WINDOW, 2 * WINDOW)
 """The lengths of the two documents that are packed into the compared sequence."""

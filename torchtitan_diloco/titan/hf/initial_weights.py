@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.checkpoint.branch_point import SETTING
-from torchtitan_diloco.checkpoint.weight_files import config_fields
 from torchtitan_diloco.config import hf_config, hf_fields
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.branch_point import SETTING
+from torchtitan_diloco.titan.checkpoint.weight_files import config_fields
 
 
 def require_own_config(

@@ -6,8 +6,8 @@ import torch
 from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
 
 from torchtitan_diloco.titan.hf.building import Fields, brief, causal_lm
-from torchtitan_diloco.titan.version import installed
-from torchtitan_diloco.units import first_names
+from torchtitan_diloco.util.units import first_names
+from torchtitan_diloco.util.versions import installed
 
 _PARTS = (
     ("model.embed_tokens",),

@@ -5,8 +5,8 @@ from torchtitan.config.override import derive
 from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 from torchtitan.trainer import Trainer
 
-from torchtitan_diloco.titan.cpu.attention import DocSDPA
-from torchtitan_diloco.titan.own_classes import extended, is_own
+from torchtitan_diloco.titan.own_code.classes import extended, is_own
+from torchtitan_diloco.titan.v03.attention import DocSDPA
 
 
 def substitute_kernels(config: Trainer.Config) -> None:

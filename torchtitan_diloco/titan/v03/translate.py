@@ -24,10 +24,9 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file, chat_files, open_conversations
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import values_of
-from torchtitan_diloco.titan.muon import MuonOptimizers
-from torchtitan_diloco.titan.own_classes import class_of, is_own
-from torchtitan_diloco.titan.own_values import HYPERPARAMETERS, reads_own_data
-from torchtitan_diloco.titan.param_groups import GroupedOptimizers, container_options
+from torchtitan_diloco.titan.optimizers import GroupedOptimizers, container_options
+from torchtitan_diloco.titan.own_code.classes import class_of, is_own
+from torchtitan_diloco.titan.own_code.own_values import HYPERPARAMETERS, reads_own_data
 from torchtitan_diloco.titan.sections import (
     adam_arguments,
     changed_keys,
@@ -41,6 +40,7 @@ from torchtitan_diloco.titan.sections import (
     with_values,
 )
 from torchtitan_diloco.titan.v03.chat import ChatLoader
+from torchtitan_diloco.titan.v03.muon import MuonOptimizers
 
 
 def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], given: dict[str, Any]) -> None:

@@ -20,8 +20,8 @@ from torchtitan_diloco.config.schema.fields import keys, sections
 from torchtitan_diloco.config.schema.run import ParallelismConfig
 from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.own_classes import is_own
-from torchtitan_diloco.titan.own_values import HYPERPARAMETERS, validator_values
+from torchtitan_diloco.titan.own_code.classes import is_own
+from torchtitan_diloco.titan.own_code.own_values import HYPERPARAMETERS, validator_values
 from torchtitan_diloco.titan.v04 import differences, hash_routing
 from torchtitan_diloco.titan.v04.model import (
     ModelSpec,

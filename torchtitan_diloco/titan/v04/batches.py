@@ -8,7 +8,7 @@ from torchtitan.components.data import loader
 from torchtitan.components.data.types import TokenizedTrainingMicrobatch, TrainingMicrobatch
 from torchtitan.components.loss import IGNORE_INDEX
 
-from torchtitan_diloco.titan.even_batches import Batch
+from torchtitan_diloco.titan.loaders.even_batches import Batch
 from torchtitan_diloco.titan.v04.differences import get_mtp_token_counts
 
 

@@ -9,7 +9,7 @@ import torch
 from torchtitan.components import checkpointer
 from torchtitan.components.checkpointer import MODEL, OPTIMIZER
 
-from torchtitan_diloco.checkpoint.dcp_metadata import has_stacked_projections
+from torchtitan_diloco.store.dcp_metadata import has_stacked_projections
 from torchtitan_diloco.titan.v04.stored_state import StoredFormat, StoredState
 
 

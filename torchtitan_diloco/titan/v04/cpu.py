@@ -16,7 +16,7 @@ from torchtitan.models.common.linear.async_linear import AsyncColumnParallelLine
 from torchtitan.quantization.utils import has_quantization
 
 from torchtitan_diloco.titan.cpu.sdpa import OutTransform, masked_attention
-from torchtitan_diloco.titan.own_classes import is_own
+from torchtitan_diloco.titan.own_code.classes import is_own
 from torchtitan_diloco.titan.v04 import differences
 from torchtitan_diloco.titan.v04.model import configs_in
 from torchtitan_diloco.titan.v04.optim import implementation_of

@@ -16,7 +16,7 @@ from torchtitan.components.data.text_datasets import DATASETS, ChatProcessor
 
 from torchtitan_diloco.config.schema.titan_names import TEST_SET
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.partition import Reader, part_of
+from torchtitan_diloco.titan.loaders.partition import Reader, part_of
 
 CHAT_SEED = 42
 """TorchTitan 0.3 shuffles conversations with this seed before they are split."""

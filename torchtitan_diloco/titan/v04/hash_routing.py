@@ -11,9 +11,9 @@ from torchtitan.config.override import derive
 from torchtitan.models.common.moe import MoE
 from torchtitan.models.deepseek_v4.moe import DeepSeekV4Router
 
-from torchtitan_diloco.checkpoint.staging import local
-from torchtitan_diloco.outer.compared import HASH_ROUTING
-from torchtitan_diloco.titan.tensors import modules_of_type
+from torchtitan_diloco.island.checkpoint_staging import local
+from torchtitan_diloco.island.tensors import modules_of_type
+from torchtitan_diloco.outer.spec import HASH_ROUTING
 
 
 class SeededRouter(DeepSeekV4Router):

@@ -9,8 +9,8 @@ from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from torchtitan_diloco.checkpoint.fused_weights import qkv_modules
-from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout
+from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout
+from torchtitan_diloco.titan.checkpoint.fused_weights import qkv_modules
 
 State = dict[str, Any]
 

@@ -9,14 +9,14 @@ from torchtitan import trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.tensors import modules_of_type
+from torchtitan_diloco.island.tensors import modules_of_type
 from torchtitan_diloco.titan.v04 import differences, hash_routing
 from torchtitan_diloco.titan.v04.batches import as_microbatch
 from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
 from torchtitan_diloco.titan.v04.differences import alias as _alias
 from torchtitan_diloco.titan.v04.model import ModelSpec
 from torchtitan_diloco.titan.v04.validator import Validator
-from torchtitan_diloco.titan.version import needs_03
+from torchtitan_diloco.util.versions import needs_03
 
 
 @dataclass(kw_only=True, slots=True)

@@ -1,4 +1,4 @@
-"""From our configuration to TorchTitan 0.4's. `config.validation.titan_version` lists what has no counterpart."""
+"""From our configuration to TorchTitan 0.4's. `config.validation.titan` lists what has no counterpart."""
 
 from dataclasses import fields, replace
 from typing import Any
@@ -17,9 +17,9 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
-from torchtitan_diloco.titan.own_classes import beneath, class_of, is_own, overridden
-from torchtitan_diloco.titan.own_values import reads_own_data
-from torchtitan_diloco.titan.param_groups import GroupedOptimizers, container_options
+from torchtitan_diloco.titan.optimizers import GroupedOptimizers, container_options
+from torchtitan_diloco.titan.own_code.classes import beneath, class_of, is_own, overridden
+from torchtitan_diloco.titan.own_code.own_values import reads_own_data
 from torchtitan_diloco.titan.sections import (
     adam_arguments,
     changed_keys,
@@ -40,7 +40,7 @@ from torchtitan_diloco.titan.v04.model import configs_in
 from torchtitan_diloco.titan.v04.trainer import TrainingConfig
 from torchtitan_diloco.titan.v04.transforms import apply_settings
 from torchtitan_diloco.titan.v04.validator import Validator
-from torchtitan_diloco.titan.version import needs_03
+from torchtitan_diloco.util.versions import needs_03
 
 
 def fill_fields(

@@ -9,8 +9,8 @@ from typing import Any
 from torch import nn
 from torchtitan.components import validator
 
-from torchtitan_diloco.titan.even_batches import Batch
-from torchtitan_diloco.titan.partition import Reader
+from torchtitan_diloco.titan.loaders.even_batches import Batch
+from torchtitan_diloco.titan.loaders.partition import Reader
 from torchtitan_diloco.titan.v04.batches import as_batch, as_microbatch, in_sequences
 from torchtitan_diloco.titan.v04.differences import GRAPH
 from torchtitan_diloco.titan.v04.grain_loader import NoDocuments, build_loader

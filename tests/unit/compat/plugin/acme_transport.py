@@ -4,10 +4,10 @@ import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-from torchtitan_diloco.exchange.peer.transfer_plan import Merge
 from torchtitan_diloco.exchange.transport import (
     Hello,
     Joined,
+    Merge,
     Outcome,
     Transport,
     Waiting,

@@ -15,8 +15,8 @@ from torchtitan_diloco.cli.run import island_ranks
 from torchtitan_diloco.cli.validate import main as validate
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config, to_toml
 from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.titan_02 import MOVED
 from torchtitan_diloco.config.schema.fields import get, keys, put
-from torchtitan_diloco.config.schema.legacy import MOVED
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, why_shared
 from torchtitan_diloco.config.validation.rules import require_ranks

@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.helpers.config_values import TEXT, toml_values
-from torchtitan_diloco.config.parsing.toml_lines import key_lines
+from torchtitan_diloco.config.parsing.toml_text import key_lines
 
 LENIENT = settings(max_examples=150, suppress_health_check=list(HealthCheck))
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.validation.lighthouse import membership_notes
+from torchtitan_diloco.config.validation.timeouts import membership_notes
 
 RECIPE = Path(__file__).parents[4] / "train_configs/llama3_8b.toml"
 

@@ -7,7 +7,7 @@ import pytest
 from tests.helpers.access import KEY
 from torchtitan_diloco.exchange.gloo import membership
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, newest
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.util.runtime import time
 
 
 def peer(island: int, phase: str = "ready", incarnation: str = "first") -> Peer:

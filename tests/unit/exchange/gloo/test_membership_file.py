@@ -3,9 +3,9 @@
 import pytest
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
-from torchtitan_diloco.outer.rollback import standing
-from torchtitan_diloco.outer.saved_membership import SavedMembership
+from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
+from torchtitan_diloco.outer.history.membership import SavedMembership
+from torchtitan_diloco.outer.history.rollback import standing
 from torchtitan_diloco.store.folder import IslandPaths
 
 STORED = (

@@ -7,9 +7,9 @@ from contextlib import nullcontext
 import pytest
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
 from torchtitan_diloco.exchange.gloo.place import place_of, require_own_place
-from torchtitan_diloco.net.run_marks import Mark
+from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
+from torchtitan_diloco.net.marks import Mark
 
 BEGAN = 500
 

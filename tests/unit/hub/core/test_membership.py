@@ -7,7 +7,7 @@ import pytest
 from tests.helpers.hub_requests import Clock
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
-from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
+from torchtitan_diloco.hub.storage.island_records import IncarnationLog
 from torchtitan_diloco.hub.storage.store import Fenced, FileStore
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.quorum import Member

@@ -6,8 +6,8 @@ import pytest
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import FAILURES, ISLANDS, PEERS, READERS, WINDOW_S, Access
-from torchtitan_diloco.net.auth_tokens import digest, read_token, read_tokens
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.tokens import digest, read_token, read_tokens
 
 SECRET = "s3cret-" + "x" * 20
 

@@ -21,11 +21,11 @@ from torchtitan_diloco.hub.http.bodies import server_of
 from torchtitan_diloco.hub.http.limits import TimeoutProtocol
 from torchtitan_diloco.hub.http.routes import serve_chunk
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.http_body import CHUNK_LIMIT, take_chunk
-from torchtitan_diloco.net.http_server import ListeningSocket
+from torchtitan_diloco.net.http.body import CHUNK_LIMIT, take_chunk
+from torchtitan_diloco.net.http.server import ListeningSocket
+from torchtitan_diloco.net.http.server_socket import ServerSocket
+from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.server_socket import ServerSocket
-from torchtitan_diloco.net.tls import client_context
 
 DATA = os.urandom(CHUNK_LIMIT)  # more than the sockets' buffers hold
 SIZE = (1 << 20) + 77

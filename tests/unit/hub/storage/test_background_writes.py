@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from tests.helpers.timeouts import until
-from torchtitan_diloco import runtime
 from torchtitan_diloco.hub.storage.offload import Offloader
 from torchtitan_diloco.hub.storage.result_files import ResultFiles
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
@@ -17,6 +16,7 @@ from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
 from torchtitan_diloco.hub.workers.pool import WorkerLost
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.util import runtime
 
 
 def test_no_write_follows_a_failed_one(tmp_path: Path) -> None:

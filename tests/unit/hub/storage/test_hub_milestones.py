@@ -15,7 +15,7 @@ from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage import milestones
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.store import FileStore, Snapshot
-from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
+from torchtitan_diloco.outer.history.rollback import rollbacks_of, rolled_back
 from torchtitan_diloco.store.folder import StepPaths
 
 

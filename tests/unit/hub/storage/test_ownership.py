@@ -10,12 +10,12 @@ from rich.console import Console
 from tests.helpers.hub_requests import a_hub, a_run, commit
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.export.checkpoints import _hub_folders
-from torchtitan_diloco.hub.storage.ownership import claim, owner_of, set_aside
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.launcher import launch
-from torchtitan_diloco.launcher.folder import DataIdentity, RunFolder
-from torchtitan_diloco.launcher.resume import Decision, Plan
+from torchtitan_diloco.store.hub_state import claim, owner_of, set_aside
+from torchtitan_diloco.workflows.export.checkpoints import _hub_folders
+from torchtitan_diloco.workflows.run import launch
+from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder
+from torchtitan_diloco.workflows.run.resume import Decision, Plan
 
 
 def leave_state(folder: Path, run_id: str, name: str = "trial") -> None:

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco import durable
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.lease import OVER, Lease, LeaseHeld
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util import files
 
 NEVER = 60.0
 
@@ -284,7 +284,7 @@ def test_a_heartbeat_written_despite_an_io_error_keeps_the_lease(
         complaints.release()
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(durable, "sync", complain)
+    monkeypatch.setattr(files, "sync", complain)
     for _ in range(3):
         assert complaints.acquire(timeout=HANG_S)
     mine.release()

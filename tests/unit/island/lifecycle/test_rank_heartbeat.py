@@ -7,8 +7,8 @@ import pytest
 import torch.distributed as dist
 
 from tests.helpers.timeouts import until
-from torchtitan_diloco.island.lifecycle import rank_heartbeat
-from torchtitan_diloco.island.lifecycle.rank_heartbeat import RankHeartbeat
+from torchtitan_diloco.island import rank_heartbeat
+from torchtitan_diloco.island.rank_heartbeat import RankHeartbeat
 
 SIZE = 3
 

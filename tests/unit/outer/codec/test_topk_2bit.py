@@ -6,9 +6,9 @@ import torch
 
 from tests.golden import sparse_reference as reference
 from tests.helpers.codecs import awkward, gaussian, heavy_tailed
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.outer.codec import make_codec
-from torchtitan_diloco.planning.traffic import codec_bytes
+from torchtitan_diloco.workflows.plan.links import codec_bytes
 
 NUMEL = 2 * 4096 + 700
 

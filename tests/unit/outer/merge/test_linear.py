@@ -19,7 +19,7 @@ from tests.helpers.merged_slots import (
     merger_of,
     values_of,
 )
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.outer.merge.registry import merge_rule, merge_tensor
 from torchtitan_diloco.outer.merge.rules import MergeContext
 

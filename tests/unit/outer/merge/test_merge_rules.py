@@ -8,7 +8,7 @@ import torch
 from numpy.linalg import norm
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, MergeGroup
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, MergeGroup
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer import registry as names
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig
 from torchtitan_diloco.outer import registry as names
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.kernels.flat_view import Flat

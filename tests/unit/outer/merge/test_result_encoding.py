@@ -9,7 +9,7 @@ import torch
 from harness.hub_islands import fragments_of, settings_of
 from tests.golden import sparse_reference
 from tests.helpers.codecs import gaussian
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.kernels.flat_view import Flat

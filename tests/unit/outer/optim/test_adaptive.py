@@ -12,15 +12,15 @@ from harness.sites import virtual_network
 from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.counting_sites import Fleet
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema.outer import CodecConfig, OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, OuterConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
-from torchtitan_diloco.outer.adaptive import FADE_SETTING, SETTING, HeaviestDelta
+from torchtitan_diloco.net.outer_factory import build_optimizer
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
+from torchtitan_diloco.outer.optim.adaptive import FADE_SETTING, SETTING, HeaviestDelta
 from torchtitan_diloco.outer.shares import weights
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer_factory import build_optimizer
 
 QUICKSTART = "train_configs/quickstart.toml"
 

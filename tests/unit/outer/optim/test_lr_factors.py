@@ -10,13 +10,13 @@ import torch
 from harness.virtual_run import VirtualRun
 from tests.helpers.decoupled import Toy, config_of
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema.outer import MergeConfig, MergeGroup, OuterConfig
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.semi_sync import MergeConfig, MergeGroup, OuterConfig
 from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.hub_messages import RunSpec
-from torchtitan_diloco.outer.amendments import LR, Amendment
 from torchtitan_diloco.outer.fragments import TensorSpec, balanced
+from torchtitan_diloco.outer.history.amendments import LR, Amendment
 from torchtitan_diloco.outer.kernels import tiles
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.sharded import Extent, Handle, ShardedTensor, copy_bytes, unsharded

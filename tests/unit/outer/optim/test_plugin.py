@@ -9,8 +9,9 @@ import pytest
 import torch
 
 from tests.helpers.plugins import FILES, scratch_packages
-from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.outer_factory import build_optimizer
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.registry import outer_optimizer, register_outer_optimizer
@@ -19,7 +20,6 @@ from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.registry import OUTER
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer_factory import build_optimizer
 
 SHAPES = {"layers.0.experts": (2, 5, 3), "layers.0.w": (6, 9), "norm": (7,), "scalar": (), "unused": (0, 3)}
 FRAGMENTS = whole_model([TensorSpec(name, shape, torch.float32) for name, shape in SHAPES.items()])

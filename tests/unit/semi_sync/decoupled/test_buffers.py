@@ -9,7 +9,7 @@ import torch
 from harness import sites
 from harness.virtual_run import VirtualRun
 from tests.helpers.decoupled import Toy, config_of
-from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.island.parameters import IslandParameters
 
 STEPS = 60

@@ -9,12 +9,12 @@ from harness.sites import setup_of, virtual_network
 from tests.helpers.adam_toy import AdamToy, moments_of
 from tests.helpers.counting_sites import Fleet
 from tests.helpers.decoupled import config_of
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, OptimizerStateConfig
 from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.outer_factory import build_merger
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.moments import MOMENTS
-from torchtitan_diloco.outer_factory import build_merger
 from torchtitan_diloco.semi_sync.methods.decoupled.method import Decoupled
 from torchtitan_diloco.semi_sync.methods.decoupled.moment_forecast import MomentForecast
 

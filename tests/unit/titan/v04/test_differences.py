@@ -18,10 +18,10 @@ from torchtitan_diloco.config.schema.catalog import unknown_model
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.config.schema.titan_names import TABLE
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.identity import architecture
-from torchtitan_diloco.titan.model import model_spec
+from torchtitan_diloco.titan.model.identity import architecture
+from torchtitan_diloco.titan.model.spec import model_spec
 from torchtitan_diloco.titan.v04 import bases, differences
-from torchtitan_diloco.titan.version import INSTALL_03, V05
+from torchtitan_diloco.util.versions import INSTALL_03, V05
 
 ONLY_05 = pytest.mark.skipif(not V05, reason="needs TorchTitan 0.5")
 

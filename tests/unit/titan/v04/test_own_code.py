@@ -25,7 +25,8 @@ from torchtitan_diloco import assets, cli
 from torchtitan_diloco.config import stored_defaults
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.migrations.defaults import defaults_of
-from torchtitan_diloco.titan import cpu, model_outputs
+from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.model import outputs
 from torchtitan_diloco.titan.v04 import cpu as kernels
 from torchtitan_diloco.titan.v04 import differences
 from torchtitan_diloco.titan.v04.batches import as_microbatch
@@ -204,7 +205,7 @@ def test_master_copies_follow_the_syncs_and_the_outputs_are_compared(monkeypatch
         return train_island(f"--job.name={optimizer.__name__}")
 
     assert train(WithMasters) == train(Momentum)
-    assert model_outputs.as_settings(island_config())
+    assert outputs.as_settings(island_config())
 
 
 def test_a_folded_loader_resumes_exactly(monkeypatch):

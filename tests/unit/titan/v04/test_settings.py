@@ -12,12 +12,12 @@ from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.api import Trainer
-from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.generate_catalog import make_table
-from torchtitan_diloco.titan.model import model_spec
-from torchtitan_diloco.titan.shape import shape_of
+from torchtitan_diloco.titan.model.shape import shape_of
+from torchtitan_diloco.titan.model.spec import model_spec
 from torchtitan_diloco.titan.translate import trainer_config
-from torchtitan_diloco.titan.version import INSTALL_03
+from torchtitan_diloco.util.versions import INSTALL_03
 
 SECTIONS = tuple(
     f"{name}."

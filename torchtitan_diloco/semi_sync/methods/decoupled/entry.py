@@ -19,9 +19,9 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.island.routing import Shards
-from torchtitan_diloco.semi_sync.entry import Entry
-from torchtitan_diloco.semi_sync.entry_gateway import EntryGateway
-from torchtitan_diloco.semi_sync.entry_plan import Situation
+from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
+from torchtitan_diloco.semi_sync.entry.plan import Situation
+from torchtitan_diloco.semi_sync.entry.ranks import Entry
 from torchtitan_diloco.semi_sync.methods.decoupled.state import DecoupledState
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Fate, Progress, SavedDelta, resumed_step
 

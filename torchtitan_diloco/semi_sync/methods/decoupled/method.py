@@ -11,14 +11,14 @@ from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import LineageSuperseded
 from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.outer.digest import is_finite
-from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
-from torchtitan_diloco.semi_sync.leased_data import DUPLICATE
+from torchtitan_diloco.semi_sync.data.leased import DUPLICATE
 from torchtitan_diloco.semi_sync.methods.decoupled.entry import DecoupledEntry
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
 from torchtitan_diloco.semi_sync.methods.decoupled.state import DecoupledState
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Progress
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
+from torchtitan_diloco.util.runtime import time
 
 EXIT_S = 10.0  # kept free of uploads before the job ends
 

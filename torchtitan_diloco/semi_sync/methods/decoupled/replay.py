@@ -7,11 +7,11 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
-from torchtitan_diloco.observe.tape import read_tape
-from torchtitan_diloco.outer.amendments import Changes
+from torchtitan_diloco.outer.history.amendments import Changes
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
 from torchtitan_diloco.semi_sync.session import POLL_S
+from torchtitan_diloco.store.tape import read_tape
 
 
 def _require_same_start(island: int, recorded: int, step: int) -> None:

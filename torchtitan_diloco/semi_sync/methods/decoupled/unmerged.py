@@ -11,12 +11,12 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.island.routing import Shards
-from torchtitan_diloco.outer.lineage import have_diverged
+from torchtitan_diloco.outer.history.lineage import have_diverged
+from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.receipts import Receipts
-from torchtitan_diloco.outer.rollback import generation_of
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util.files import write_whole
 
 Fate = Literal["merged", "kept", "lost"]
 """A saved delta is already in the run's anchor, or returns to the island's unsent progress, or is dropped."""

@@ -2,8 +2,8 @@
 
 from collections.abc import Collection
 
-from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.runtime import time
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.util.runtime import time
 
 # An upload is slow if it exceeds both.
 SLOW_INTERVALS = 2

@@ -8,7 +8,7 @@ from typing import Any
 from torchtitan_diloco.data.auditing.entries import committed_ends
 from torchtitan_diloco.data.auditing.ledger import ranges, read_ledger
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.data_assignment import lasting_share
+from torchtitan_diloco.outer.samples.assignment import lasting_share
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.store.folder import IslandPaths
 

@@ -9,11 +9,11 @@ from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
 from torchtitan_diloco.outer.outliers import DeltaReport, find_outliers, judge
-from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.guard import DeltaGuard
-from torchtitan_diloco.semi_sync.loss_guard import Verdict
+from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard
+from torchtitan_diloco.semi_sync.guard.loss import Verdict
 from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState
+from torchtitan_diloco.util.schema import convert
 
 
 class Finding(NamedTuple):

@@ -14,9 +14,9 @@ from torchtitan_diloco.exchange.gossip.session import Session
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.gossip import matching, select
-from torchtitan_diloco.outer.js_distance import draw_tokens, js_distance
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
+from torchtitan_diloco.semi_sync.methods.gossip.gossip_gateway import Gateway
+from torchtitan_diloco.semi_sync.methods.gossip.js_distance import draw_tokens, js_distance
 from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState, Mix2Plan
 from torchtitan_diloco.semi_sync.methods.gossip.turns import PROBE, RANKING
 

@@ -11,21 +11,21 @@ import torch
 
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.transport import Heal
-from torchtitan_diloco.observe.tokens import Cause
+from torchtitan_diloco.observe.figures import Cause
 from torchtitan_diloco.outer.buffers import AVERAGE, MARK, OUTER_STEP, SETTING
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.gossip import blocks_of
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.runtime import in_background, time
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
-from torchtitan_diloco.semi_sync.guard import round_fields
-from torchtitan_diloco.semi_sync.loss_guard import LossGuard, Verdict
+from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
+from torchtitan_diloco.semi_sync.guard.deltas import round_fields
+from torchtitan_diloco.semi_sync.guard.loss import LossGuard, Verdict
 from torchtitan_diloco.semi_sync.methods.gossip.buffers import AveragedBuffers, Values
 from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
-from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
+from torchtitan_diloco.semi_sync.methods.gossip.gossip_gateway import Gateway
 from torchtitan_diloco.semi_sync.methods.gossip.guard import GossipGuard, is_rejected
 from torchtitan_diloco.semi_sync.methods.gossip.guidance import Guidance, initial_plan
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import digest_of
@@ -33,7 +33,7 @@ from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState
 from torchtitan_diloco.semi_sync.methods.gossip.tokens import count_merged, stretch_name
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
-from torchtitan_diloco.semi_sync.token_account import TokenAccount
+from torchtitan_diloco.util.runtime import in_background, time
 
 logger = logging.getLogger(__name__)
 

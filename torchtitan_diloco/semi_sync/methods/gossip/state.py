@@ -9,7 +9,7 @@ from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
-from torchtitan_diloco.runtime import threading
+from torchtitan_diloco.util.runtime import threading
 
 FORMAT = 1
 

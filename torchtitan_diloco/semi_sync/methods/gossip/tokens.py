@@ -6,9 +6,9 @@ the maximum of the clocks, so an island that adopts a peer's anchor can tell how
 
 from collections.abc import Iterable, Mapping
 
-from torchtitan_diloco.observe.tokens import Cause
-from torchtitan_diloco.outer.data_assignment import furthest
-from torchtitan_diloco.semi_sync.token_account import TokenAccount
+from torchtitan_diloco.observe.figures import Cause
+from torchtitan_diloco.outer.samples.assignment import furthest
+from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 
 Contents = dict[str, int]
 """Tokens by stretch, which is one island's training from a join or a heal to the next."""

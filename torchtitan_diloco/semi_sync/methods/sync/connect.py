@@ -10,7 +10,7 @@ from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.collectives import Lockstep
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.net.torchft_support import import_failure, interface_problem
+from torchtitan_diloco.util.torchft_support import import_failure, interface_problem
 
 
 def open_lockstep(
@@ -27,10 +27,10 @@ def open_lockstep(
         vars(ProcessGroup)
     ):  # not ``dir``, because PyTorch's group has some of those names
         raise UserError(problem)
-    from torchtitan_diloco.address import advertised, route_to
     from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
-    from torchtitan_diloco.listening import bind
     from torchtitan_diloco.net.tcp_store import serve_store
+    from torchtitan_diloco.util.listening import bind
+    from torchtitan_diloco.util.network import advertised, route_to
 
     device_group = _nccl_group(transport.exchange_timeout_s) if transport.all_reduce == "nccl" else None
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
-from torchtitan_diloco.outer.amendments import TOKENS, differing_values
-from torchtitan_diloco.outer.compared import describe_differences
 from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.outer.lineage import begins_with_others
+from torchtitan_diloco.outer.history.amendments import TOKENS, differing_values
+from torchtitan_diloco.outer.history.lineage import begins_with_others
+from torchtitan_diloco.outer.spec import describe_differences
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
 
 

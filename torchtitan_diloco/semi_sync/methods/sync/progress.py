@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from torchtitan_diloco.outer.digest import link
-from torchtitan_diloco.outer.schema import convert
+from torchtitan_diloco.util.schema import convert
 
 FORMAT = 1
 
@@ -23,7 +23,7 @@ class ProgressState:
         slot: The next slot to close.
         lineage: Hash chain over the steps.
         origin, digest: Digests of the initial parameters and of those at the last slot.
-        positions: Stream positions (see ``outer.data_assignment``).
+        positions: Stream positions (see ``outer.samples.assignment``).
         share: Each island's share of the current slot, in steps.
         tokens: Tokens of all islands in the current slot.
     """

@@ -16,12 +16,12 @@ from torchtitan_diloco.errors import OtherDefaults, OtherRelease, Resumable, Use
 from torchtitan_diloco.exchange.collectives import Lockstep, first_line
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.runtime import time
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.sync.election import Election, Record, defaults_for, elect
 from torchtitan_diloco.semi_sync.methods.sync.greeting import greeting, mismatch_in
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
 from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 

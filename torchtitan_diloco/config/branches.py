@@ -1,0 +1,179 @@
+"""Decide which of a run's amendments a branch inherits.
+
+A branch continues the run as it was amended. A setting to which the branch's file gives another value than the run's file
+did is the user's choice for the branch, so its amendment is not inherited.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import reduce
+from typing import Any
+
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.outer.history.amendments import LR_SCALE, SYNC_EVERY, WEIGHTS
+from torchtitan_diloco.store.branch_point import SETTING, BranchPoint
+from torchtitan_diloco.store.branch_sources import former_names
+
+SWITCH = "checkpoint.initial_load_amendments"
+
+
+@dataclass(frozen=True, slots=True)
+class BranchSettings:
+    """The amendable settings in a branch's own configuration.
+
+    Attributes:
+        lr: ``optimizer.lr``; None if the trainer was not configured from a TOML file.
+        sources: Name -> ``path``, ``text`` (see ``SampleOrder``) and ``weight`` of each of the island's sources, and
+            as ``setting`` the value of its key ``weight``, which need not be a number.
+    """
+
+    semi_sync: SemiSyncConfig
+    lr: float | None
+    sources: Mapping[str, Mapping[str, Any]]
+
+
+@dataclass(slots=True)
+class Inheritance:
+    """The amendments with which a branch begins.
+
+    Attributes:
+        changes: Setting -> [the configured value, the inherited value].
+        in_file: For each of those, the keys and values that would have the same effect in the branch's file.
+        warnings: One for each amendment whose effect the branch loses.
+    """
+
+    changes: dict[str, list[Any]] = field(default_factory=dict)
+    in_file: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
+    """Compare the amended run with the branch's settings. Raises UserError if the branch's method cannot be amended."""
+    found = Inheritance()
+    traits = own.semi_sync.traits
+    for key, (first, last) in point.amended().items():
+        if key == LR_SCALE:
+            _inherit_lr_scale(found, last, point, own.lr)
+        elif key == WEIGHTS:
+            _inherit_weights(found, last, point, own)
+        elif traits.shared_anchor and (key == SYNC_EVERY or not traits.plain_average):
+            _inherit_value(found, key, first, last, own.semi_sync)
+    if found.changes and not traits.shared_anchor:
+        raise UserError(
+            f'{SETTING}: the run was amended, and semi_sync.method = "{own.semi_sync.method}" cannot inherit '
+            f"amendments; set {' and '.join(found.in_file)}, or set {SWITCH} = false to drop them"
+        )
+    return found
+
+
+def _inherit_value(found: Inheritance, key: str, first: Any, last: Any, config: SemiSyncConfig) -> None:
+    configured = reduce(getattr, key.split(".")[1:], config)
+    if configured == last:
+        return
+    if configured == first:
+        found.changes[key] = [configured, last]
+        found.in_file.append(f"{key} = {last}")
+    else:
+        found.warnings.append(
+            Finding(
+                f"the run's {key} was amended to {last}, and the branch sets it to {configured}",
+                f"set it to {last} to follow the run",
+            )
+        )
+
+
+def _inherit_lr_scale(found: Inheritance, scale: float, point: BranchPoint, lr: float | None) -> None:
+    if scale == 1:
+        return
+    trained = point.configured_lr()
+    if trained is None or lr is None:
+        found.warnings.append(
+            Finding(
+                f"the run was amended with --lr-scale {scale:g}, but its optimizer.lr is not recorded, so the branch does "
+                "not inherit the factor",
+                "make sure that the branch's optimizer.lr includes it",
+            )
+        )
+    elif lr == trained:
+        found.changes[LR_SCALE] = [1.0, scale]
+        found.in_file.append(f"optimizer.lr = {trained * scale:g}")
+    elif not math.isclose(lr, trained * scale, rel_tol=1e-5):
+        found.warnings.append(
+            Finding(
+                f"the run's learning rate was amended to {trained * scale:g}, and the branch sets optimizer.lr = {lr:g}, "
+                f"which is used without the factor of {scale:g}",
+                f"set it to {trained * scale:g} to follow the run",
+            )
+        )
+
+
+def _inherit_weights(
+    found: Inheritance, amended: Mapping[str, float], point: BranchPoint, own: BranchSettings
+) -> None:
+    """Inherit the mixture as a whole. Sources that the branch adds keep the share that its file gives them."""
+    former = _former_names(amended, point, own.sources)
+    recorded = point.settings().get("data", {})
+    if not former:
+        if not recorded.get("shared", True):  # the amendment may be for another island's sources
+            if own.semi_sync.traits.shared_anchor:
+                found.changes[WEIGHTS] = [{}, dict(amended)]
+        elif own.sources:
+            found.warnings.append(
+                Finding(
+                    "the run's mixture was amended, but the branch has other sources, or another training.seq_len or "
+                    "data.held_out, so it uses the weights in its file",
+                    "check those weights",
+                )
+            )
+        return
+    if len(former) < min(len(amended), len(own.sources)):
+        others = ", ".join(source["path"] for name, source in own.sources.items() if name not in former)
+        found.warnings.append(
+            Finding(
+                f"the run's mixture was amended, but {others} matches none of its sources, so it has the share that the "
+                "branch's file gives it",
+                "check its weight",
+            )
+        )
+    configured = {name: own.sources[name]["weight"] for name in former}
+    weights = {name: amended[before] for name, before in former.items()}
+    if any(weights.values()):
+        factor = sum(configured.values()) / sum(weights.values())
+        scaled = {name: weight * factor for name, weight in weights.items()}
+        if all(math.isclose(scaled[name], configured[name], rel_tol=1e-5) for name in former):
+            return
+        weights = scaled if len(own.sources) > len(former) else weights
+    elif not any(configured.values()):
+        return
+    listed = ", ".join(f"{weights[name]:g} for {own.sources[name]['path']}" for name in former)
+    tables = recorded.get("sources", [])
+    by_path = {table["path"]: table["weight"] for table in tables}
+    by_place = dict(zip(amended, (table["weight"] for table in tables), strict=False))
+    if all(
+        own.sources[name]["setting"] == by_path.get(own.sources[name]["path"], by_place.get(before, 1.0))
+        for name, before in former.items()
+    ):
+        found.changes[WEIGHTS] = [{}, weights]
+        found.in_file.append(f"{WEIGHTS} = {listed}")
+    else:
+        found.warnings.append(
+            Finding(
+                f"the run's {WEIGHTS} was amended to {listed}, and the branch uses the other weights that its file sets",
+                "set the amended weights to follow the run",
+            )
+        )
+
+
+def _former_names(
+    amended: Mapping[str, float], point: BranchPoint, own: Mapping[str, Mapping[str, Any]]
+) -> dict[str, str]:
+    """Map the name of each source in the branch to its name in the amendment."""
+    stored = point.record.get("order", {}).get("sources")
+    if stored is None:  # a hub's milestone has only the tables, whose order the amendment follows
+        data = point.settings().get("data", {})
+        tables = data.get("sources", [])
+        is_aligned = data.get("shared") and len(tables) == len(amended)
+        stored = dict(zip(amended, tables, strict=True)) if is_aligned else {}
+    return former_names({name: stored.get(name, {}) for name in amended}, own)

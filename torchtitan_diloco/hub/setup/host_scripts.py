@@ -1,0 +1,162 @@
+"""Write the script that copies what a new host needs to replace the hub's.
+
+The copy leaves out the hub's current state. Its files change faster than they can be copied, and the islands hold it too.
+"""
+
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from torchtitan_diloco.config.folders import hub_folder
+from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.hub.spool_folders import is_pattern
+from torchtitan_diloco.hub.spool_sites import spool_of, uses_rclone
+from torchtitan_diloco.store.folder import ANY_STEP, DELETED, DISCARDED, UNFINISHED, HubPaths
+
+BACKUP = "diloco-backup.sh"
+OUTSIDE = "outside"
+"""Subfolder of a copy for the files that are not in the hub's working directory."""
+CURRENT_STATE = (
+    HubPaths.state,
+    HubPaths.journal,
+    HubPaths.amendments,
+    HubPaths.epoch,
+    HubPaths.parts,
+    HubPaths.results,
+    HubPaths.discarded,
+    HubPaths("").earlier_run("*").name,
+)
+PRUNABLE = ".backup-rules"
+"""rsync's rules in the hub's milestone folder, which let it delete from the copy each milestone that this folder has held.
+
+They are lost with the hub's disk, so the copy then keeps the milestones that only it still has.
+"""
+SPOOL = ("up", "down", "refused", ".incoming", ".mirror.*")
+
+SCRIPT = """\
+#!/bin/bash
+# Written by `torchtitan-diloco hub init`, which replaces it. Copies what a new host needs to replace the hub's, also while
+# the hub runs (docs/guides/hub.md#back-up-the-hub). Files from other folders go to TARGET/{outside}, under their full paths.
+if [[ $# != 1 || -z $1 || $1 == -* || $1 == *: ]]; then
+    echo "usage: bash $0 [HOST:]TARGET, where TARGET is a folder for this copy alone" >&2
+    exit 2
+fi
+target=$1
+[[ $target == /* || ${{target%%/*}} == *:* ]] || target=$PWD/$target
+cd {folder} || exit 2
+if [[ $target == /* && $(realpath -m -- "$target")/ == "$(pwd -P)"/* ]]; then
+    echo "error: $1 is in the hub's own folder; give a folder on another machine" >&2
+    exit 2
+fi
+
+# Note the hub's milestones. No others are ever deleted from the copy, so it keeps those of a disk that was lost.
+(
+    cd {milestones} 2>/dev/null && compgen -G '{steps}' >/dev/null || exit
+    {{ cat {prunable} 2>/dev/null; printf 'R %s/***\\n' {steps}; }} | sort -u >{prunable}.$$ && mv {prunable}.$$ {prunable}
+    rm -f {prunable}.$$
+)
+
+copy() {{
+    # Only milestones that the hub has pruned are deleted from the copy, once the new ones have arrived.
+    rsync --archive --delete-after "$@"
+    local code=$?
+    [[ $code == 0 || $code == 24 ]] || exit $code # 24: the hub has deleted a file meanwhile
+}}
+
+{copies}
+"""
+
+
+def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
+    """Return the script for a hub that starts in the working directory.
+
+    Args:
+        own_files: The credentials beside the tokens, and the folders of the user's site profiles.
+    """
+    here = Path.cwd()
+    state = hub_folder(run.config)
+    kept = HubPaths(_place(state)).milestones
+    spools = [Path(folder) for folder in run.config.hub.spools]
+    spools += [spool_of(entry, state) for entry in run.config.hub.mirrors]
+
+    def rules(root: Path) -> Iterator[str]:
+        for spool in spools:
+            if is_pattern(spool):
+                yield from _rules("-", root, _place(spool.parent), *(f"*/{name}" for name in SPOOL))
+            else:
+                yield from _rules("-", root, _place(spool), *SPOOL)
+        yield from _rules("-", root, _place(state), *CURRENT_STATE)
+        yield from _rules("-", root, kept, DISCARDED, f"{UNFINISHED}*", f"{DELETED}*")
+        yield f"--filter=dir-merge {PRUNABLE}"
+        yield "--filter=P *"
+
+    copies = [_command([f"--filter=- /{OUTSIDE}/", *rules(here), "./"], '"$target/"')]
+    places = dict.fromkeys(_place(path) for path in (state, *own_files, *_inputs(run)))
+    if outside := [str(path) for path in places if not path.is_relative_to(here)]:
+        options = ["--relative", "--copy-links", "--ignore-missing-args", *rules(Path("/"))]
+        copies.append(_command([*options, *outside], f'"$target/{OUTSIDE}/"'))
+    return SCRIPT.format(
+        outside=OUTSIDE,
+        folder=shlex.quote(str(here)),
+        milestones=shlex.quote(str(kept)),
+        steps=ANY_STEP,
+        prunable=PRUNABLE,
+        copies="\n".join(copies),
+    )
+
+
+def _inputs(run: Resolved) -> Iterator[Path]:
+    """Yield the files and folders that `hub init` and `hub serve` read."""
+    config = run.config
+    hub = config.hub
+    yield run.path
+    secrets = (
+        hub.cert,
+        hub.key,
+        hub.tokens,
+        hub.worker_secret,
+        config.alerts.webhook_file,
+        config.alerts.ping_file,
+    )
+    yield from (Path(name) for name in (*secrets, config.model.hf_config) if name)
+    if uses_rclone(hub):
+        with suppress(
+            OSError, subprocess.SubprocessError, IndexError
+        ):  # `hub serve` reports a missing rclone
+            shown = subprocess.run(
+                ["rclone", "config", "file"],
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                timeout=30,
+                check=True,
+            )
+            if (file := Path(os.fsdecode(shown.stdout.splitlines()[-1]))).is_absolute():
+                yield file
+
+
+def _place(path: Path) -> Path:
+    """Return the path under which rsync copies a file. In the working directory, it does not follow symbolic links."""
+    absolute = Path(os.path.abspath(path))
+    resolved = absolute.resolve()
+    is_inside = absolute.is_relative_to(Path.cwd()) or resolved.is_relative_to(Path.cwd())
+    return resolved if is_inside else absolute
+
+
+def _rules(kind: str, root: Path, folder: Path, *patterns: str) -> Iterator[str]:
+    """Yield rsync's filter rules for ``patterns`` in ``folder``, if a copy of ``root`` includes that."""
+    if not folder.is_relative_to(root):
+        return
+    prefix = "".join(f"/{part}" for part in folder.relative_to(root).parts)
+    for pattern in patterns:
+        # rsync reads a backslash as an escape only in a rule that has a wildcard.
+        has_wildcard = re.search(r"[*?[]", prefix + pattern)
+        literal = re.sub(r"[*?[\\]", r"\\\g<0>", prefix) if has_wildcard else prefix
+        yield f"--filter={kind} {literal}/{pattern}"
+
+
+def _command(words: Iterable[str], target: str) -> str:
+    return " \\\n    ".join(["copy", *map(shlex.quote, words), target])

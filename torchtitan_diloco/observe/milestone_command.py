@@ -1,0 +1,306 @@
+"""Run ``milestones.command`` for each new milestone in a folder, one at a time.
+
+A thread follows the folder, so whoever writes the milestones never waits for the command. ``command.json`` records how far
+it has come, so that the next hub or job repeats a command that was interrupted.
+"""
+
+import fcntl
+import logging
+import os
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from datetime import datetime
+from pathlib import Path
+
+import msgspec
+
+from torchtitan_diloco.config.schema.milestones import MilestonesConfig
+from torchtitan_diloco.errors import unwritable
+from torchtitan_diloco.observe.command_environment import login_variables, without_gpus
+from torchtitan_diloco.store.command_progress import Progress, ancestry, progress_in, take_skipped
+from torchtitan_diloco.store.events import MILESTONE_COMMAND
+from torchtitan_diloco.store.folder import ANY_STEP, MilestonesPaths, StepPaths
+from torchtitan_diloco.store.milestones import Milestone, milestones
+from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.process import Child
+from torchtitan_diloco.util.runtime import report_only, start_thread, threading, time
+from torchtitan_diloco.util.user_command import CommandResult, program_of, run_command
+
+logger = logging.getLogger(__name__)
+
+SETTING = "milestones.command"
+ALERT = MILESTONE_COMMAND
+POLL_S = 2.0
+_STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+_SIGNALLED = {code for number in _STOP_SIGNALS for code in (-number, 128 + number)}
+"""The exit codes of a command that such a signal has ended. A shell adds 128 to the signal of its child."""
+
+Finish = Callable[[Callable[[], object]], None]
+
+
+class Publisher:
+    """The hub or the island whose milestones in ``folder`` get the command.
+
+    Attributes:
+        is_stopping: Whether its process was asked to stop. Slurm and systemd signal the command at the same time.
+        hides_gpus: Whether the command must not take the memory of a trainer's GPUs.
+    """
+
+    hides_gpus = False
+
+    def __init__(self, folder: Path, is_stopping: Callable[[], object] = lambda: False) -> None:
+        self.folder = folder.absolute()
+        self.is_stopping = is_stopping
+
+    def knows_history(self) -> bool:
+        """Return whether ``usable`` can be trusted while the run goes on."""
+        return True
+
+    def lacks_final_model(self) -> bool:
+        """Return whether the run has ended elsewhere. No milestone here may then be published after its final model."""
+        return False
+
+    def usable(self) -> list[Milestone]:
+        """List the milestones of the run's history, in the order in which they were written."""
+        return sorted(milestones(self.folder), key=lambda one: one.time)
+
+    def report(self, alert: str) -> None:
+        """Raise the alert, or end it with ""."""
+
+    def waiting(self, progress: Progress) -> list[Milestone]:
+        if self.lacks_final_model():
+            return []
+        return [one for one in self.usable() if one.time > progress.done]
+
+
+@contextmanager
+def following(config: MilestonesConfig, publisher: Publisher, *, by_hand: bool = False) -> Iterator[Finish]:
+    """Run the command, if there is one, for the new milestones. Leaving the context kills it, and reports what is left.
+
+    Args:
+        by_hand: Also run it for the newest milestone if it has failed there, has never run in this folder, or has
+            run for steps that are discarded since.
+
+    Yields:
+        ``MilestoneCommand.finish``.
+    """
+    if not config.command:
+        yield lambda should_stop: None
+        return
+    with closing(MilestoneCommand(config, publisher, by_hand)) as command:
+        yield command.finish
+
+
+class MilestoneCommand:
+    """The thread of ``following``."""
+
+    def __init__(self, config: MilestonesConfig, publisher: Publisher, by_hand: bool) -> None:
+        self._config = config
+        self._publisher = publisher
+        self._folder = publisher.folder
+        self._environment = login_variables(os.environ)
+        usable = publisher.usable()
+        times = [0.0, *(one.time for one in usable)]
+        stored = progress_in(self._folder)
+        # The milestones from before the command was first set are not new.
+        self._progress = stored or Progress(times[-1])
+        self._stored = stored and msgspec.json.encode(stored)
+        if stored is None and (elsewhere := progress_in(self._folder, MilestonesPaths.elsewhere)):
+            self._progress.begun = elsewhere.begun
+        has_discarded = bool(usable and self._progress.discarded_steps(usable[-1].step, usable[-1].outer))
+        if by_hand and (stored is None or stored.failure or has_discarded):
+            self._progress.done = min(self._progress.done, times[-2:][0])
+        self._reported = ""
+        self._child: Child | None = None
+        self._is_closed = threading.Event()
+        self._is_finishing = threading.Event()
+        self._thread = start_thread("milestone-command", self._follow, on_failure=report_only)
+
+    def finish(self, should_stop: Callable[[], object]) -> None:
+        """Wait for the commands of the remaining milestones, until ``should_stop``."""
+        logger.info("waiting for %s to end; its output is in %s", SETTING, MilestonesPaths(self._folder).log)
+        self._is_finishing.set()
+        while self._thread.is_alive() and not should_stop():
+            time.sleep(0.1)
+
+    def close(self) -> None:
+        """Kill a command that is still running, which the next start repeats, and report the milestones that wait."""
+        self._is_closed.set()
+        self._is_finishing.set()
+        self._kill()
+        self._thread.join(POLL_S)  # it records that a milestone of the last moment is still new
+        with suppress(OSError):
+            if self._publisher.lacks_final_model():  # so that no job is submitted for the milestones here
+                self._progress.done = max([self._progress.done, *(m.time for m in milestones(self._folder))])
+                self._save()
+            steps = ", ".join(str(one.step) for one in self._publisher.waiting(self._progress))
+            left = steps and (
+                f"{SETTING} has yet to run to its end for step {steps}; the next start repeats it, and so does "
+                "`torchtitan-diloco publish`"
+            )
+            self._publisher.report("; ".join(filter(None, [self._progress.failure, left])))
+
+    def _kill(self) -> None:
+        if (child := self._child) is not None:
+            child.kill_tree()
+
+    def _must_stop(self) -> bool:
+        return self._is_closed.is_set() or bool(self._publisher.is_stopping())
+
+    def _follow(self) -> None:
+        seen = None
+        is_last = False
+        while not is_last:
+            is_last = self._is_finishing.wait(POLL_S)
+            with suppress(OSError):  # the file system may recover
+                listed = {
+                    (path, path.stat().st_mtime_ns)
+                    for path in self._folder.glob(f"{ANY_STEP}/{StepPaths.manifest}")
+                }
+                if listed and listed != seen:
+                    self._save()
+                    if is_last or self._publisher.knows_history():
+                        self._handle_all()
+                        seen = listed
+
+    def _handle_all(self) -> None:
+        while not self._must_stop():
+            with _locked(MilestonesPaths(self._folder).log) as is_ours:
+                if is_ours:
+                    self._save()
+                    self._report()  # also a failure of the previous job, whose alert has ended with that job
+                    if not (waiting := self._publisher.waiting(self._progress)):
+                        return
+                    self._handle(waiting[0])
+                    continue
+            self._is_closed.wait(POLL_S)
+
+    def _report(self) -> None:
+        if self._progress.failure != self._reported:
+            self._reported = self._progress.failure
+            self._publisher.report(self._reported)
+
+    def _handle(self, milestone: Milestone) -> None:
+        progress = self._progress
+        discarded = progress.discarded_steps(milestone.step, milestone.outer)
+        progress.begun.setdefault(milestone.step, ancestry(milestone.outer))
+        self._save()
+        is_kept = _presence(milestone)
+        # The process may learn of a stop long after the command, as while it compiles. So one signal is never a failure.
+        for _ in range(2):
+            problem, code = self._run(milestone, discarded, is_kept)
+            if problem:
+                self._is_closed.wait(POLL_S)
+            if problem and (self._must_stop() or not is_kept()):
+                logger.warning("%s is interrupted at step %d", SETTING, milestone.step)
+                return
+            if code not in _SIGNALLED:
+                break
+        if not problem:
+            progress.succeed(milestone.step, milestone.outer)
+        progress.done = milestone.time
+        progress.failure = self._describe(milestone.step, problem)
+        self._save()
+        self._report()
+
+    def _describe(self, step: int, problem: str) -> str:
+        """Return the alert after a command has ended."""
+        found = []
+        if problem:
+            found.append(
+                f"{program_of(self._config.command)} {problem} at step {step}; see {MilestonesPaths(self._folder).log}"
+            )
+        if skipped := take_skipped(self._folder):
+            found.append(
+                f"it has not run for step {', '.join(skipped)}, whose milestones were pruned while they waited; raise "
+                "milestones.interval or milestones.keep"
+            )
+        return f"{SETTING}: {'; '.join(found)}" if found else ""
+
+    def _run(self, milestone: Milestone, discarded: list[int], is_kept: Callable[[], bool]) -> CommandResult:
+        """Return what went wrong, or "". The command is killed if its milestone is discarded meanwhile."""
+        variables = self._environment | {
+            "DILOCO_MILESTONE_PATH": str(milestone.path),
+            "DILOCO_MILESTONE_STEP": str(milestone.step),
+            "DILOCO_DISCARDED_STEPS": " ".join(map(str, discarded)),
+        }
+        timeout = "milestones.timeout_s", self._config.timeout_s
+        is_over = threading.Event()
+
+        def watch() -> None:
+            while not is_over.wait(POLL_S):
+                if not is_kept():
+                    self._kill()
+
+        watcher = start_thread("milestone-watch", watch, on_failure=report_only)
+        try:
+            with (
+                open(MilestonesPaths(self._folder).log, "ab", buffering=0) as log,
+                without_gpus(variables)
+                if self._publisher.hides_gpus
+                else nullcontext(variables) as environment,
+            ):
+                log.write(f"---- step {milestone.step}, {datetime.now():%F %T}\n".encode())
+                result = run_command(
+                    self._config.command, environment, timeout, output=log, on_start=self._started
+                )
+                with suppress(OSError):  # a full disk does not change the command's result
+                    log.write(f"---- the command {result.problem or 'succeeded'}\n".encode())
+                return result
+        except OSError as error:
+            return CommandResult(f"cannot be started ({error.strerror})")
+        finally:
+            self._child = None
+            is_over.set()
+            watcher.join()
+
+    def _started(self, child: Child) -> None:
+        """Make the command the first to give up the CPU, and the first that Linux kills if memory runs out."""
+        self._child = child
+        if self._is_closed.is_set():
+            self._kill()
+        with suppress(OSError):
+            os.setpriority(os.PRIO_PGRP, child.pid, 19)
+            Path(f"/proc/{child.pid}/oom_score_adj").write_text("1000")
+
+    def _save(self) -> None:
+        """Write the progress, unless another process has written its own since. That one is then adopted."""
+        stored = progress_in(self._folder)
+        if stored and msgspec.json.encode(stored) != self._stored:
+            self._progress.done = stored.done
+            self._progress.failure = stored.failure
+            self._progress.begun = stored.begun
+        encoded = msgspec.json.encode(self._progress)
+        try:
+            if stored != self._progress:
+                write_whole(MilestonesPaths(self._folder).progress, [encoded])
+            self._stored = encoded
+        except OSError as error:
+            logger.warning("%s", unwritable(self._folder, error, SETTING))
+
+
+def _presence(milestone: Milestone) -> Callable[[], bool]:
+    """Return a test of whether the milestone is still in its place. After a rollback, another may get its name."""
+    manifest = StepPaths(milestone.path).manifest
+    written = manifest.stat().st_mtime_ns
+
+    def is_kept() -> bool:
+        try:
+            return manifest.stat().st_mtime_ns == written
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError)
+
+    return is_kept
+
+
+@contextmanager
+def _locked(file: Path) -> Iterator[bool]:
+    """Yield whether no other process runs the command, as `publish` may. Without file locks, the answer is yes."""
+    with ExitStack() as stack:
+        is_ours = True
+        try:
+            fcntl.flock(stack.enter_context(open(file, "ab")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            is_ours = not isinstance(error, BlockingIOError)
+        yield is_ours

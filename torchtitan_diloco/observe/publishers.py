@@ -1,0 +1,113 @@
+"""Where the hub and an island keep the milestones for ``milestones.command``, and where its alert goes."""
+
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.observe.milestone_command import ALERT, SETTING, Publisher
+from torchtitan_diloco.observe.reading import read_state
+from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
+from torchtitan_diloco.outer.history.rollback import is_discarded, rollbacks_of
+from torchtitan_diloco.store.command_progress import Progress, progress_in
+from torchtitan_diloco.store.commit_marker import complete_checkpoints
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.folder import MILESTONES, HubPaths, RunPaths
+from torchtitan_diloco.store.lost_histories import KnownHistory
+from torchtitan_diloco.store.milestones import Milestone
+from torchtitan_diloco.store.rollback_requests import read_news, requested_rollbacks
+from torchtitan_diloco.store.rollbacks import newest_state
+
+HANDS_OVER = "TORCHTITAN_DILOCO_HANDS_OVER"
+"""Set by a job script that submits a small job for the commands that remain at the run's end."""
+
+
+def runs_at_island(config: RunConfig) -> bool:
+    """Return whether the island of this configuration runs the command."""
+    is_chosen = config.milestones.island == config.island.id
+    return bool(config.milestones.command) and is_chosen and not config.hub_holds_model
+
+
+class HubPublisher(Publisher):
+    """The hub with the folder ``root``. While it runs, it reads the alert from ``command.json`` itself."""
+
+    def __init__(self, root: Path, is_stopping: Callable[[], object] = lambda: False) -> None:
+        super().__init__(HubPaths(root).milestones, is_stopping)
+        self._root = root
+
+    def report(self, alert: str) -> None:
+        """Correct the last report of a hub that has stopped."""
+        if (stored := load_hub_report(self._root)) is None or stored.running:
+            return
+        stored.alerts.pop(ALERT, None)
+        stored.alerts |= {ALERT: f"the hub: {alert}"} if alert else {}
+        with suppress(OSError):
+            save_hub_report(self._root, stored)
+
+
+class IslandPublisher(Publisher):
+    """The island with the folder ``island``. Create it before the trainer saves a checkpoint."""
+
+    def __init__(
+        self,
+        config: RunConfig,
+        island: Path,
+        is_stopping: Callable[[], object] = lambda: False,
+        *,
+        hides_gpus: bool = False,
+    ) -> None:
+        self._checkpoints = island / config.checkpoint.folder
+        super().__init__(self._checkpoints / MILESTONES, is_stopping)
+        self.hides_gpus = hides_gpus
+        self._island = island
+        self._id = config.island.id
+        self._resumed = self._latest_save()
+
+    def knows_history(self) -> bool:
+        """Wait for this job's first checkpoint, since another site may have rolled back or overtaken the run."""
+        return self._latest_save() != self._resumed
+
+    def lacks_final_model(self) -> bool:
+        if read_news(self._island).has_missed_end:
+            return True
+        # An island that has only found the run finished gives a reason. So does one that has saved only its final model.
+        state = read_state(self._island)
+        if state is None or state.state != "done" or not state.reason:
+            return False
+        newest = next((marker for _, marker in complete_checkpoints(self._checkpoints)), None)
+        return newest is None or newest.is_resumable
+
+    def usable(self) -> list[Milestone]:
+        newest = newest_state(self._checkpoints)
+        known = KnownHistory.of(self._island, newest)
+        rollbacks = [*requested_rollbacks(RunPaths.of_island(self._island).path), *rollbacks_of(newest or {})]
+        return [
+            one
+            for one in super().usable()
+            if not (one.outer and (known.has_lost(one.outer) or is_discarded(one.outer, rollbacks, one.step)))
+        ]
+
+    def describe_lack(self) -> str:
+        """Say what the user has to do if this island ``lacks_final_model``."""
+        text = (
+            f"{SETTING} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
+            "a site that has it"
+        )
+        rollbacks = requested_rollbacks(RunPaths.of_island(self._island).path)
+        begun = (progress_in(self.folder) or Progress()).begun
+        steps = [str(step) for step, state in begun.items() if state and is_discarded(state, rollbacks, step)]
+        if steps:
+            text += f". It has run here for step {', '.join(steps)}, which a rollback has discarded; remove those results"
+        return text
+
+    def report(self, alert: str) -> None:
+        if (state := read_state(self._island)) is None:
+            return
+        if self.lacks_final_model():
+            alert = "; ".join(filter(None, [self.describe_lack(), alert]))
+        with suppress(OSError), closing(Trace(self._island, self._id, state.incarnation)) as trace:
+            trace.step = state.step
+            trace.alert(ALERT, alert)
+
+    def _latest_save(self) -> tuple[int, int] | None:
+        return next(((one.number, one.step) for _, one in complete_checkpoints(self._checkpoints)), None)

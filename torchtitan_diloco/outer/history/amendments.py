@@ -1,0 +1,153 @@
+"""Setting changes during a run. Each takes effect at the same slot on every island.
+
+An island puts a request from ``torchtitan-diloco amend`` in its headers, or the hub adds it to a slot. The next committed
+slot adopts it, and it takes effect at that fragment's next slot, when every island has applied the adopting slot.
+Amendments are therefore part of the outer state, which determines the slot clock, the outer optimizer, the data mixture
+and the scale of the inner learning rate.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, get_args
+
+from torchtitan_diloco.outer import model_outputs
+from torchtitan_diloco.outer.identity import CHAT_ENCODING, IDENTITY, changed, identity_in
+from torchtitan_diloco.outer.registry import Shape
+from torchtitan_diloco.outer.samples import first_sequence
+
+SYNC_EVERY = "semi_sync.sync_every"
+LR, MOMENTUM = "semi_sync.outer.lr", "semi_sync.outer.momentum"
+SCHEDULE, MIN_LR_FACTOR = "semi_sync.outer.schedule", "semi_sync.outer.min_lr_factor"
+WEIGHTS = "data.sources.weight"
+"""Source (its name in streams) -> weight."""
+TOKENS = "training.tokens"
+LR_SCALE = "optimizer.lr_scale"
+"""A factor on each island's configured inner learning rate. It replaces any earlier factor."""
+LARGEST_LR_SCALE = 10
+LAST_STEP = "last_step"
+"""Not a setting: [the token budget that is spent, the run progress at which the run ends]. See ``outer.budget``."""
+
+Changes = Mapping[str, list[Any]]
+"""Setting -> [old value, new value]."""
+
+
+def _is_number(value: Any, low: float, high: float) -> bool:
+    return type(value) in (int, float) and low <= value <= high
+
+
+def _is_count(value: Any) -> bool:
+    return type(value) is int and 0 <= value < 1 << 53
+
+
+AMENDABLE: dict[str, Callable[[Any], bool]] = {
+    SYNC_EVERY: lambda value: type(value) is int and value >= 1,
+    LR: lambda value: _is_number(value, 0, 100),
+    MOMENTUM: lambda value: _is_number(value, 0, 1) and value < 1,
+    SCHEDULE: lambda value: value in get_args(Shape),
+    MIN_LR_FACTOR: lambda value: _is_number(value, 0, 1),
+    WEIGHTS: lambda value: isinstance(value, dict) and all(_is_number(w, 0, 1e9) for w in value.values()),
+    TOKENS: _is_count,
+    LR_SCALE: lambda value: _is_number(value, 0, LARGEST_LR_SCALE) and value > 0,
+}
+"""Amendable setting -> validator of its values."""
+
+
+def check(changes: Any) -> Changes:
+    """Raise ValueError if a change is invalid."""
+    if not isinstance(changes, dict) or not changes:
+        raise ValueError(f"{changes!r} changes nothing")
+    for key, pair in changes.items():
+        is_valid = _is_count if key == LAST_STEP else AMENDABLE.get(key)
+        if is_valid is None or type(pair) is not list or len(pair) != 2 or not all(map(is_valid, pair)):
+            raise ValueError(f"{key} cannot be changed to {pair!r}")
+    before, after = changes.get(MOMENTUM, (1, 1))
+    if bool(before) != bool(after):
+        raise ValueError(
+            f"{MOMENTUM} cannot be changed from {before} to {after}: an amendment cannot change it to or from 0"
+        )
+    return changes
+
+
+@dataclass(frozen=True, slots=True)
+class Amendment:
+    """An adopted request. ``id`` increases with each request; ``slot`` is the first slot affected."""
+
+    id: str
+    slot: int
+    changes: Changes
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> "Amendment":
+        """Parse the result of ``to_json``. Raises ValueError, KeyError or TypeError if malformed."""
+        return cls(str(data["id"]), int(data["slot"]), check(data["changes"]))
+
+
+def adopt(held: Iterable[Amendment], asked: Mapping[str, Changes], slot: int) -> tuple[Amendment, ...]:
+    """Return the existing amendments plus the new requests, which take effect at ``slot``."""
+    held = tuple(held)
+    known = {amendment.id for amendment in held}
+    return held + tuple(Amendment(i, slot, asked[i]) for i in sorted(asked.keys() - known))
+
+
+def in_order(amendments: Iterable[Amendment]) -> tuple[Amendment, ...]:
+    """Sort amendments by first slot, removing duplicates adopted by several fragments."""
+    first: dict[str, Amendment] = {}
+    for amendment in sorted(amendments, key=lambda a: (a.slot, a.id)):
+        first.setdefault(amendment.id, amendment)
+    return tuple(first.values())
+
+
+def history(amendments: Iterable[Amendment], key: str, founded: Any) -> list[tuple[int, Any]]:
+    """Return a setting's (first slot, value) pairs from slot 0. ``founded`` is its value if never amended."""
+    changes = [(a.slot, *a.changes[key]) for a in amendments if key in a.changes]
+    before = changes[0][1] if changes else founded
+    return [(0, before), *((slot, after) for slot, _, after in changes)]
+
+
+def at(amendments: Iterable[Amendment], key: str, founded: Any, slot: int) -> Any:
+    """Return the value of a setting at a slot."""
+    return [value for first, value in history(amendments, key, founded) if first <= slot][-1]
+
+
+def amended(amendments: Iterable[Amendment]) -> set[str]:
+    """Return the amended settings that islands need not configure alike, because the run's values apply."""
+    return {key for amendment in amendments for key in amendment.changes} - {TOKENS, LAST_STEP}
+
+
+def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str]) -> list[str]:
+    """Return the names of the ``differing_values``."""
+    return list(differing_values(mine, theirs, but))
+
+
+def differing_values(
+    mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str]
+) -> dict[str, tuple[Any, Any]]:
+    """Return both values of each setting that keeps two islands apart, except those in ``but``, sorted by name.
+
+    Both need a token budget, or neither. Its value may differ, since the run adopts the higher one. The entries of the
+    models' identities count as settings, and the first sequences are listed if they are the same.
+    """
+    keys = {key for key in mine.keys() | theirs.keys() if mine.get(key) != theirs.get(key)}
+    keys -= {IDENTITY, first_sequence.SETTING}
+    keys -= {*but} - {TOKENS}
+    if mine.get(TOKENS) and theirs.get(TOKENS):
+        keys.discard(TOKENS)
+    if CHAT_ENCODING not in mine.keys() & theirs.keys():
+        keys.discard(CHAT_ENCODING)
+    if first_sequence.is_same_data(mine.get(first_sequence.SETTING), theirs.get(first_sequence.SETTING)):
+        keys.add(first_sequence.SETTING)
+    if not model_outputs.is_other_function(
+        mine.get(model_outputs.SETTING), theirs.get(model_outputs.SETTING)
+    ):
+        keys.discard(model_outputs.SETTING)
+    values = {key: (mine.get(key), theirs.get(key)) for key in keys}
+    my_model = identity_in(mine)
+    their_model = identity_in(theirs)
+    for name in changed(my_model, their_model):
+        if name not in but:
+            values[name] = my_model[name], their_model[name]
+            values.pop(model_outputs.SETTING, None)  # this explains the other outputs
+    return dict(sorted(values.items()))

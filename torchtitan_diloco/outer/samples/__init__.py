@@ -1,0 +1,1 @@
+"""Which island reads which samples, as pure functions of the outer state."""

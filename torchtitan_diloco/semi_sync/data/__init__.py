@@ -1,0 +1,1 @@
+"""An island's part of the run's data, and the count of its tokens."""

@@ -1,0 +1,285 @@
+"""The data assignment of ``data.assignment = "elastic"``: apply the gateway's choice of leases on all ranks."""
+
+from collections.abc import Collection, Mapping
+from typing import Any, Protocol, cast
+
+from torchtitan_diloco.data.reading.lease_walk import LeaseWalk, Spans
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.samples.leases import parse_name
+from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.data.assignment import HEALED, DataAssignment, DataMove, SampleFeed, Sharing
+from torchtitan_diloco.semi_sync.data.lease_holder import LeaseHolder
+from torchtitan_diloco.semi_sync.data.lease_term import LeaseTerm
+from torchtitan_diloco.semi_sync.data.share_watch import ShareWatch
+from torchtitan_diloco.store.tape import has_bounded_leases
+
+BARRIER_TERM = 4
+"""Sync intervals for which leases last if slots wait for all members. An island that misses one loses its progress anyway."""
+STALE_MARGIN = 2
+"""With a hub that schedules the slots, the sync intervals by which leases outlast ``max_staleness``."""
+RESERVE_DELTAS = 2.5
+"""Leases hold at least the samples of this many deltas, because an island learns of a grant up to two deltas later."""
+DUPLICATE = "the samples of island {} were leased to another"
+
+
+class LeaseFeed(SampleFeed, Protocol):
+    """A loader that reads from ``leases`` once they are assigned."""
+
+    leases: LeaseWalk
+
+
+class Demand:
+    """Estimates the inner steps that a decoupled island takes while every fragment commits once, from its deltas.
+
+    They exceed the sync interval if the hub skips intervals, and fall short of it on a slow island. Only the
+    gateway's training thread updates the estimate.
+    """
+
+    def __init__(self, fragments: int) -> None:
+        self._fragments = fragments
+        # The turn and the estimate of each fragment's last delta.
+        self._latest: dict[int, tuple[int, float]] = {}
+
+    def update(self, fragment: int, steps: int, turn: int, interval: int) -> float:
+        if fragment in self._latest:
+            since, previous = self._latest[fragment]
+            estimate = steps / max(1, (turn - since) / self._fragments)
+        else:  # the delta covers only the slots so far
+            estimate = min(interval, steps * self._fragments / (len(self._latest) + 1))
+            previous = estimate
+        self._latest[fragment] = turn, estimate
+        # Limit the growth, because the first delta after an outage includes all the steps made during the outage.
+        return min(estimate, 2 * max(1, previous))
+
+
+def _progress(outer: OuterState) -> float:
+    """Return the finished part of the run, by its token budget or else by its slots."""
+    if budget := AgreedBudget.of(outer.amendments).tokens:
+        return outer.merged_tokens / budget
+    return outer.slot / outer.clock.amended(outer.amendments).slots if outer.clock else 0.0
+
+
+class LeasedData(DataAssignment):
+    """The leases that one island reads. The method's checkpoint holds their positions; the loader's does not.
+
+    Every rank's training thread has one. The gateway chooses the spans to read from the outer state's lease table, and
+    broadcasts them. Progress on samples that the table gives to another island is discarded, so no sample is merged twice.
+    """
+
+    is_leased = True
+
+    def __init__(self, setup: Setup, fragments: int) -> None:
+        config = setup.config
+        feed = cast(LeaseFeed, setup.feed)
+        if not hasattr(feed, "leases") or not feed.holds():
+            raise UserError(
+                f'data.assignment = "elastic": island {setup.island} has no shard to read; give it [[data.sources]] '
+                "with samples in the shards that are `present`"
+            )
+        super().__init__(feed, setup.ledger, setup.group, setup.island, config.num_islands)
+        self._walk = feed.leases
+        hub_clock = config.traits.hub_clock
+        intervals = config.decoupled.max_staleness + STALE_MARGIN if hub_clock else BARRIER_TERM
+        self._fragments = fragments
+        self._longest = intervals * fragments
+        self._demand = Demand(fragments) if hub_clock else None
+        self._holder = LeaseHolder(
+            setup.island, config.num_islands, self._walk.layouts, feed.holds(), self._longest
+        )
+        self._term = LeaseTerm(fragments, self._longest, has_delays=hub_clock)
+        self._drain = setup.drain
+        self._trains_during_slots = hub_clock or config.overlap > 0
+        paths = {name: about["path"] for name, about in feed.describe()["sources"].items()}
+        self._watch = ShareWatch(self._walk.sources, paths, setup.trace)
+        tape = config.decoupled.replay
+        self.has_bounded_leases = not tape or has_bounded_leases(tape, setup.island)
+        self._stops: dict[str, int] = {}
+        self._taken = self._walk.taken  # samples read, as of the last call of ``stepped``
+        self._per_step = 0  # samples
+
+    @property
+    def sharing(self) -> Sharing:
+        return Sharing.LEASES
+
+    # ---- following the table -----------------------------------------------------------------------------------------
+
+    def move(
+        self, move: DataMove, outer: OuterState | None, present: Collection[int], *, has_open_slots: bool
+    ) -> bool:
+        self.meet(present)
+        if outer:
+            self.moved_to(outer)
+        if move is DataMove.REREAD:
+            self.reread(outer, HEALED.format(self._island), has_open_slots=has_open_slots)
+            return True
+        if move is DataMove.GIVE_UP:
+            return False
+        return self.follow(outer)
+
+    def after_slot(self, outer: OuterState | None, outcome: Outcome, *, discarded: bool) -> bool:
+        self._skip_if_failed(outer, outcome, discarded=discarded)
+        if outcome.status == "committed":  # nothing else changes the table
+            return self.follow(outer)
+        return True
+
+    def may_send_ahead(self, outer: OuterState | None) -> bool:
+        # Claimed samples are checked against the table, which the pending slots may change.
+        return bool(self._group.broadcast(outer and self.is_secure(outer)))
+
+    def meet(self, present: Collection[int]) -> None:
+        self._holder.meet(present)
+
+    def moved_to(self, outer: OuterState) -> None:
+        if self._ledger is not None:
+            table = outer.leases and outer.leases.description
+            self._ledger.head(
+                outer.lineage, outer.slot, outer.tokens_total, outer.committed_positions(), table
+            )
+
+    def is_valid(self, outer: OuterState) -> bool:
+        return self._holder.is_valid(outer, self._walk.positions())
+
+    def is_secure(self, outer: OuterState) -> bool:
+        return self._holder.is_secure(outer, self._walk.positions())
+
+    def follow(self, outer: OuterState | None) -> bool:
+        return self._apply(outer, self.choose_spans(outer) if outer else None)
+
+    def choose_spans(self, outer: OuterState) -> Spans | None:
+        return self._holder.spans(outer, self._walk.positions()) if self.is_valid(outer) else None
+
+    def read_spans(self, outer: OuterState | None, spans: Spans | None) -> None:
+        if spans is not None:
+            self._assign_spans(spans)
+            self.stepped(outer)
+
+    def restart(self, outer: OuterState | None, in_flight: Mapping[str, int], cause: str) -> None:
+        self.redistributed = False
+        if self._ledger is not None:
+            self._ledger.drop(cause)
+        self._apply(outer, self._holder.restart(outer, in_flight, self._skipped) if outer else None)
+
+    def seek(self, outer: OuterState | None, kept: Mapping[str, int], cause: str = "") -> None:
+        """Continue from the positions of restored progress."""
+        if outer is None:
+            self._apply(outer, None)
+        elif self._holder.is_valid(outer, kept):
+            self._apply(outer, self._holder.spans(outer, kept))
+        else:  # the next plan discards the restored progress
+            self._apply(outer, self._spans() | {name: (end, end) for name, end in kept.items()})
+
+    def _apply(self, outer: OuterState | None, spans: Spans | None) -> bool:
+        """Read the gateway's ``spans`` on all ranks. Return False, and change nothing, if they are None."""
+        spans = self._group.broadcast(spans)
+        self.read_spans(outer, spans)
+        return spans is not None
+
+    def _assign_spans(self, spans: Spans) -> None:
+        self._walk.assign(spans)
+        self._stops = {name: stop for name, (_, stop) in spans.items()}
+        self._skipped = {name: end for name, end in self._skipped.items() if name in spans}
+
+    def _spans(self) -> dict[str, tuple[int, int]]:
+        return {name: (position, self._stops[name]) for name, position in self._walk.positions().items()}
+
+    # ---- between slots ---------------------------------------------------------------------------------------------
+
+    def positions(self) -> dict[str, int]:
+        """Return the positions of the leases with uncommitted samples."""
+        return {
+            name: end for name, (_, end) in self._holder.uncommitted(None, self._walk.positions()).items()
+        }
+
+    def _read(self, outer: OuterState) -> dict[str, tuple[int, int]]:
+        return self._holder.uncommitted(outer.leases, self._walk.positions())
+
+    def before_step(self, outer: OuterState | None) -> None:
+        """Keep a rare source's first samples out of the grants that a pending header has asked for."""
+        if unread := self._unread():  # the same on all ranks
+            self._apply(outer, self._holder.moved_claims(outer, self._spans(), unread) if outer else None)
+
+    def _unread(self) -> set[str]:
+        """Return the sources in the mixture of which the island has only claims, and has read none."""
+        unread = {source for source, share in self._walk.shares().items() if share}
+        for name, position in self._walk.positions().items():
+            lease = parse_name(name)
+            if position or lease.claim is None:
+                unread.discard(lease.source)
+        return unread
+
+    def stepped(self, outer: OuterState | None) -> None:
+        read = self._walk.taken - self._taken
+        self._per_step = read or self._per_step  # a new assignment also calls this, without a step
+        self._taken = self._walk.taken
+        super().stepped(outer)
+
+    def header(
+        self, outer: OuterState, fragment: int = 0, steps: int = 0, interval: int = 0
+    ) -> dict[str, Any]:
+        nominal = interval
+        if self._demand is not None:
+            interval = max(1, round(self._demand.update(fragment, steps, outer.turn, interval)))
+        term = self._longest
+        if self.has_bounded_leases:
+            term = self._bound_term(outer, fragment, self._per_step * max(nominal, interval))
+        # Ask for the samples of one term of the leases, so that the reserve lasts through an outage of that length.
+        samples = self._per_step * interval * term / self._fragments
+        if term < self._longest:  # a short term leaves no room for a low estimate
+            samples = max(samples, RESERVE_DELTAS * steps * self._per_step)
+        wanted = {source: share * samples for source, share in self._walk.shares().items()}
+        request = self._holder.request(outer, self._spans(), wanted)
+        if self._trains_during_slots:
+            self._holder.expect_grants(outer, request, self._unread())
+        self._watch.observe(self._holder.pools(outer), self._holder.masks, _progress(outer))
+        fields = super().header(outer)
+        # A restart may have moved a position back to the end of its lease.
+        skipped = {name: min(end, fields["positions"][name]) for name, end in fields["skipped"].items()}
+        return fields | {"skipped": skipped, "guest": not self.is_secure(outer), "lease": request}
+
+    def _bound_term(self, outer: OuterState, fragment: int, per_interval: int) -> int:
+        """Choose the term of the next request, for an island that reads ``per_interval`` samples in a sync interval."""
+        holder = self._holder
+        pools = holder.pools(outer)
+        per_slot = holder.islands * per_interval / self._fragments
+        expected = {source: share * per_slot for source, share in self._walk.shares().items()}
+        self._term.observe(outer, fragment, pools)
+        term = self._term.choose(outer, pools, holder.masks, expected)
+        # The site that follows may be far faster. Where slots wait for all members, the longest term is short enough.
+        if term < self._longest and self._demand is not None and self._drain.reason:
+            term = self._term.shortest
+        holder.set_term(term, {source: self._term.pace[source] * self._term.shortest for source in pools})
+        return term
+
+    # ---- checkpoints -----------------------------------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        spans = list(self._spans().items())  # a list keeps the order of reading
+        leases = {
+            "spans": spans,
+            "per_step": self._per_step,
+            "pace": self._term.state(),
+            "shares": self._watch.begun,
+            **self._holder.state(),
+        }
+        return super().state() | {"leases": leases}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load the result of ``state``. If the checkpoint has no leases, the run switches to them at the next join."""
+        self.redistributed = "leases" not in state
+        if self.redistributed:
+            return
+        leases = state["leases"]
+        self._skipped = {str(name): int(end) for name, end in state["skipped"].items()}
+        self._holder.restore(leases)
+        if "pace" in leases:  # since 0.8.0
+            self._term.restore(leases["pace"])
+        self._watch.begun = dict(leases.get("shares", {}))
+        self._per_step = int(leases["per_step"])
+        spans = {name: (int(position), int(stop)) for name, (position, stop) in leases["spans"]}
+        self._assign_spans(spans)
+
+    def compare_founders(self, stored: int | None) -> None:
+        """Leases do not depend on the number of islands."""

@@ -1,0 +1,143 @@
+"""Save and report a diverged history before the run's state replaces it. Gateway only.
+
+A fork is stored when a join, a heal or a rollback is about to overwrite an outer state that has diverged from the new one
+(``outer.history.lineage.have_diverged``):
+
+- The two have conflicting committed slots, as after a network partition or the restore of an old checkpoint.
+- The island's state is too old to compare, and the transport cannot vouch that the run descends from it.
+- A rollback discards the island's state.
+
+An island that is merely behind stores nothing, and neither does one with only its initial weights. Histories are never
+merged, so the stored state may be the only copy of its training. With ``lighthouse.overtake``, forks are part of normal
+operation. They raise no alert, and only the latest is kept.
+"""
+
+import logging
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.transport import Joined
+from torchtitan_diloco.outer.history.lineage import fork_between, have_diverged, tokens_of, was_discarded
+from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.store.commit_marker import complete_checkpoints
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.folder import ANY_STEP, DISCARDED, IslandPaths, StepPaths
+from torchtitan_diloco.store.outer_state import write_outer
+
+logger = logging.getLogger(__name__)
+
+OVERTAKEN = "overtaken-"
+"""Begins the name of a fork that comes from an overtaking. No other fork is ever pruned."""
+
+Saved = tuple[Mapping[str, Any], Mapping[str, torch.Tensor]]
+"""The result of ``SemiSync.state``."""
+
+
+def join_preserving_fork(
+    enter: Callable[[int], Joined],
+    step: int,
+    outer: OuterState | None,
+    state: Callable[[], Saved],
+    trace: Trace,
+) -> Joined:
+    """Call ``enter(step)``, which may overwrite ``outer``, and save the previous ``state()`` if it had diverged.
+
+    The built-in transports announce a state before they download it, also after this call. For other transports, the
+    previous state is held until ``enter`` returns.
+    """
+    assert outer is not None
+    # The list lets ``before_replace`` release the old tensors before a download needs their memory.
+    held = [state()] if any(fragment.version for fragment in outer.states) else []
+    saved: list[Any] = []
+
+    def before_replace(description: Mapping[str, Any]) -> None:
+        held.clear()
+        mine = state()
+        my_outer = mine[0]["outer"]
+        is_stored = my_outer in saved  # a retried download announces its state again
+        if not is_stored and have_diverged(my_outer, description):
+            save_fork(mine, description, trace)
+            saved.append(my_outer)
+
+    outer.storage.before_replace = before_replace
+    joined = enter(step)
+    if held:
+        save_fork(held.pop(), outer.describe(), trace)
+    return joined
+
+
+def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
+    """Save the state ``before`` if it has diverged from the outer state described by ``now``.
+
+    Writes the outer state and hard links to the newest checkpoint. Raises UserError if writing an unexpected fork fails,
+    because the island may hold the only copy.
+    """
+    description, tensors = before
+    mine = description["outer"]
+    if trace.folder is None or not have_diverged(mine, now):
+        return
+    lineage = "".join(entry["lineage"][:4] for entry in mine["fragments"])[:12]
+    fork = fork_between(mine, now)
+    is_overtaken = fork is not None and fork.is_expected
+    kept = IslandPaths(trace.folder).forks / f"{OVERTAKEN * is_overtaken}slot-{mine['slot']}-{lineage}"
+    if is_overtaken:
+        for earlier in set(kept.parent.glob(f"{OVERTAKEN}*")) - {kept}:
+            shutil.rmtree(earlier, ignore_errors=True)
+    is_rollback = was_discarded(mine, now)  # which sets the checkpoints aside itself
+    is_expected = is_rollback or is_overtaken
+    checkpoint = None if is_rollback else _newest_checkpoint(trace.folder)
+    try:
+        if not StepPaths(kept).description.exists():  # otherwise an earlier incarnation has saved it
+            if checkpoint is not None:
+                shutil.copytree(checkpoint, kept / checkpoint.name, copy_function=_link, dirs_exist_ok=True)
+            write_outer(kept, dict(description), dict(tensors))
+    except OSError as error:
+        if is_expected:  # the user has agreed to give such a history up
+            shutil.rmtree(kept, ignore_errors=True)
+            logger.warning("the discarded outer state cannot be kept in %s: %s", kept, error.strerror)
+            return
+        raise UserError(
+            f"island {trace.island} has a diverged history, which cannot be saved to {kept} before loading the run's "
+            f"state ({error.strerror}); free disk space there (job.dump_folder), or copy the island's folder to a larger disk"
+        ) from error
+    if is_expected:
+        cause = "a rollback" if is_rollback else "a history with more tokens"
+        logger.info("the outer state of slot %d, which %s replaces, is kept in %s", mine["slot"], cause, kept)
+        return
+    count = len(mine["fragments"])  # each fragment counts the same tokens
+    message = (
+        f"island {trace.island} holds a history (slot {mine['slot']}, {tokens_of(mine) // count} committed tokens) that has "
+        f"diverged from the run's (slot {now['slot']}, {tokens_of(now) // count} committed tokens), or is too old to "
+        "compare; the island continues from the run's state. Unless you delete it to free the space, its own state is "
+        f"kept in {kept}"
+    )
+    logger.warning("%s", message)
+    trace.event("error", kind="fork", message=message)
+
+
+def _newest_checkpoint(folder: Path) -> Path | None:
+    """Find the newest complete checkpoint anywhere below the island's folder."""
+    places = {seal.parent.parent for seal in folder.rglob(f"{ANY_STEP}/{StepPaths.commit_marker}")}
+    numbers = {
+        path: marker.number
+        for place in places
+        if not {IslandPaths.forks, DISCARDED} & {*place.relative_to(folder).parts}
+        for path, marker in complete_checkpoints(place)
+    }
+    return max(numbers, key=lambda path: numbers[path], default=None)
+
+
+def _link(source: str, target: str) -> None:
+    """Hard-link a file if the file system allows. This is safe because checkpoint files are immutable."""
+    if os.path.exists(target):
+        return
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy2(source, target)

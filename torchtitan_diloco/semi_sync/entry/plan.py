@@ -1,0 +1,200 @@
+"""Decide what becomes of an island's weights, deltas in flight and data when it joins, resumes or heals.
+
+``plan_entry`` is a pure function, and all ranks call it with the same facts. ``entry.Entry`` carries the plan out.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+from torchtitan_diloco.exchange.transport import Joined
+from torchtitan_diloco.outer.history.rollback import Rollback, since
+from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.semi_sync.data.assignment import DataMove, Sharing
+from torchtitan_diloco.semi_sync.entry.healing import StateChange
+from torchtitan_diloco.semi_sync.pending import PendingSync
+
+
+class Situation(Enum):
+    """How the island's history relates to the run's."""
+
+    FOUNDING = auto()
+    """The run has committed no slot yet. One island supplies the initial weights, and the others load them."""
+    RESUMING = auto()
+    """The island joins with the anchors that the run still has."""
+    CATCHING_UP = auto()
+    """The island has missed slots, but at least one fragment keeps its progress."""
+    REPLACED = auto()
+    """The run is ahead, and every fragment restarts from the run's anchor."""
+    FORKED = auto()
+    """The histories conflict, or are too far apart to compare. The run's wins, and ``forks`` may store the island's."""
+    ROLLED_BACK = auto()
+    """The run has a rollback that the island has yet to follow."""
+    FINISHED = auto()
+    """The island has completed the run, and nothing changes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IslandFacts:
+    """What the island has before it enters.
+
+    Attributes:
+        step: Its last inner step.
+        next_slot: The slot that it would send next.
+        flights: Its pending syncs. After a restart, these are the ones that landed during the stop.
+        rollbacks: The rollbacks that it has followed.
+    """
+
+    step: int
+    next_slot: int
+    clock: SlotClock
+    sharing: Sharing
+    flights: Sequence[PendingSync] = ()
+    rollbacks: tuple[Rollback, ...] = ()
+
+
+class RunFacts(NamedTuple):
+    """What the run has: the transport's answer, and the difference between the run's outer state and the island's."""
+
+    joined: Joined
+    change: StateChange
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rewind:
+    """How far rollbacks take the island back.
+
+    Attributes:
+        missed: The rollbacks to follow, oldest first.
+        target: The earliest run progress to which one of them returns.
+        kept_step: The last of the island's own steps that survives.
+        discards_steps: Whether the island has trained past that step.
+    """
+
+    missed: Sequence[Rollback]
+    target: int
+    kept_step: int
+    discards_steps: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EntryPlan:
+    """What all ranks do to enter the run. The defaults change nothing.
+
+    A decoupled island has no pending syncs. It replaces every fragment, and then adds the deltas of its checkpoint that
+    ``methods.decoupled.unmerged.fates`` keeps.
+
+    Attributes:
+        step, next_slot: The inner step to continue from, and the slot to send next.
+        replaced: Fragments that restart from the run's anchors, and lose their unmerged progress.
+        rebased: Fragments whose new anchor is the result of their pending sync. They keep the steps since its snapshot.
+            The weights of all other fragments stay as they are.
+        kept_flights: Pending syncs whose results are still to be applied.
+        dropped_flights: Pending syncs that no longer wait for a result. If the fragment's weights stay, its next delta
+            carries their progress.
+        data: Which samples the island reads next.
+        recounts_tokens: Whether a token budget takes the run's count of merged tokens now.
+        rewind: Set if the situation is ``ROLLED_BACK``.
+    """
+
+    situation: Situation
+    step: int
+    next_slot: int
+    replaced: Sequence[int] = ()
+    rebased: Sequence[int] = ()
+    kept_flights: Sequence[PendingSync] = ()
+    dropped_flights: Sequence[PendingSync] = ()
+    data: DataMove = DataMove.CONTINUE
+    recounts_tokens: bool = False
+    rewind: Rewind | None = None
+
+    @property
+    def changed(self) -> list[int]:
+        """The fragments that load an anchor, in the order in which all ranks load them."""
+        return sorted((*self.replaced, *self.rebased))
+
+
+def plan_entry(island: IslandFacts, run: RunFacts | None) -> EntryPlan:
+    """Decide how the island enters. ``run`` is None if it has completed the run, and no rollback has reopened it."""
+    if run is None:
+        return EntryPlan(situation=Situation.FINISHED, step=island.step, next_slot=island.next_slot)
+    joined, change = run
+    situation = _situation(island, run)
+
+    kept: list[PendingSync] = []
+    dropped: list[PendingSync] = []
+    for flight in island.flights:
+        if change.keeps(flight, joined):
+            kept.append(flight)
+        else:
+            dropped.append(flight)
+
+    run_step = island.clock.amended(change.amendments).own_step(joined.step)
+    has_landed = any(flight.landed for flight in island.flights)
+    return EntryPlan(
+        situation=situation,
+        # The island's own step describes its weights only as long as every fragment keeps its progress.
+        step=run_step if change.replaced else island.step,
+        # A joining island with a diverged history may be past slots that the run has yet to attempt.
+        next_slot=change.slot if joined.new_member else max(island.next_slot, change.slot),
+        replaced=change.replaced,
+        rebased=change.late,
+        kept_flights=kept,
+        dropped_flights=dropped,
+        data=_data_move(island, run, keeps_flights=bool(kept)),
+        # Results that landed before a restart count at their usual step, as they would without the restart.
+        recounts_tokens=bool(change.changed) or not has_landed,
+        rewind=_rewind(island, change.rollbacks) if situation is Situation.ROLLED_BACK else None,
+    )
+
+
+def _situation(island: IslandFacts, run: RunFacts) -> Situation:
+    joined, change = run
+    # A history that a rollback discards has diverged too, so the rollback comes first.
+    if change.rollbacks != island.rollbacks:
+        return Situation.ROLLED_BACK
+    if change.diverged:
+        return Situation.FORKED
+    if joined.new_member:
+        if not change.has_commits:
+            return Situation.FOUNDING
+        if not change.has_new_anchors:
+            return Situation.RESUMING
+    return Situation.REPLACED if _replaces_all(island, change) else Situation.CATCHING_UP
+
+
+def _replaces_all(island: IslandFacts, change: StateChange) -> bool:
+    return len(change.replaced) == island.clock.fragments
+
+
+def _data_move(island: IslandFacts, run: RunFacts, *, keeps_flights: bool) -> DataMove:
+    """Read the uncommitted samples again if their progress is gone, but not if a fragment would merge them twice."""
+    joined, change = run
+    replaces_all = _replaces_all(island, change)
+    if island.sharing is Sharing.LEASES:
+        if replaces_all:
+            return DataMove.REREAD
+        # The fragments that keep their progress have trained on the leases of an abandoned history.
+        return DataMove.GIVE_UP if change.diverged else DataMove.CONTINUE
+
+    # A kept sync may still merge its samples, even if every fragment is replaced.
+    keeps_progress = keeps_flights or not replaces_all
+    if island.sharing is Sharing.PERMANENT_SHARDS and keeps_progress and not change.diverged:
+        if not joined.new_member:
+            return DataMove.SKIP_COMMITTED
+        # Without a hub's receipts, a joining island that loses a fragment reads the samples again although the other
+        # fragments merge them twice. The audit could not otherwise tell what a later fork abandons.
+        is_auditable = joined.receipts is not None or not change.replaced
+        if change.changed and is_auditable:
+            return DataMove.RESUME_PAST_COMMITTED
+    return DataMove.REREAD if change.changed else DataMove.CONTINUE
+
+
+def _rewind(island: IslandFacts, rollbacks: tuple[Rollback, ...]) -> Rewind:
+    generation = island.rollbacks[-1].generation if island.rollbacks else 0
+    # If the lists differ without a later generation, the run's latest rollback is the one to follow.
+    missed = since(rollbacks, generation) or rollbacks[-1:]
+    target = min(rollback.step for rollback in missed)
+    kept_step = min(island.step, island.clock.own_step(target))
+    return Rewind(missed=missed, target=target, kept_step=kept_step, discards_steps=kept_step < island.step)

@@ -1,0 +1,179 @@
+"""Find and load site profiles.
+
+Three files named NAME.toml are merged, with later ones taking precedence: the bundled file, the project's in `sites`
+beside the run's file, and the user's in `~/.config/torchtitan-diloco/sites`.
+
+Files contain keys of `schema.Site`. Bundled files group them by confidence and month: `[documented.2026-08]` by the site
+or vendor, `[seen.2026-08]` in public files of runs there, or `[unsure.2026-08]`.
+"""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import Any
+
+import tomli
+
+from torchtitan_diloco.config.parsing.layers import Layer
+from torchtitan_diloco.config.parsing.reader import Reader
+from torchtitan_diloco.config.parsing.shell_words import UnsupportedSyntax, double_quoted
+from torchtitan_diloco.config.parsing.suggestions import nearest_choice
+from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
+from torchtitan_diloco.config.parsing.toml_text import key_lines
+from torchtitan_diloco.config.schema.fields import kinds
+from torchtitan_diloco.config.validation.errors import CONTROL, DEFAULT, Problems
+from torchtitan_diloco.errors import UserError, os_reason
+from torchtitan_diloco.slurm.sites.schema import Site
+from torchtitan_diloco.util.paths import config_folder
+from torchtitan_diloco.util.times import seconds
+
+SHIPPED = Path(__file__).parent
+CONFIDENCE = ("documented", "seen", "unsure")
+_FREE_TEXT = ("setup", "notes", "title", "gpu")
+_EXPANDED_IN_JOB = ("srun", "binds", "node_local_dir", "nccl_ifname", "nccl_ib_hca", "gloo_ifname", "proxy")
+_MONTH = re.compile(r"\d{4}-(0[1-9]|1[0-2])")
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The source of a value. ``confidence`` is one of `CONFIDENCE` or ""; ``checked`` is a month."""
+
+    place: str
+    confidence: str = ""
+    checked: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.place}, {self.confidence} {self.checked}" if self.confidence else self.place
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """A site with the origin of each of its values."""
+
+    name: str
+    site: Site
+    origins: dict[str, Origin]
+
+    def sure(self, key: str) -> bool:
+        """Return whether the value is reliable enough to reject a job."""
+        return self.origins[key].confidence != "unsure"
+
+
+def folders(near: Path | None = None) -> list[Path]:
+    """Return the profile folders in increasing precedence. ``near`` is the run's file."""
+    return [SHIPPED, *([near.parent / "sites"] if near else []), config_folder() / "sites"]
+
+
+def site_names(near: Path | None = None) -> list[str]:
+    """Return the names of all sites with a profile."""
+    return sorted({path.stem for folder in folders(near) for path in folder.glob("*.toml")})
+
+
+def load_site(name: str, near: Path | None = None) -> Profile:
+    """Load and merge a site's profile files. ``near`` is the run's file.
+
+    Raises:
+        UserError: The site has no profile, or a file is invalid.
+    """
+    known = site_names(near)
+    if name not in known:
+        meant = nearest_choice(name, known)
+        hint = f'did you mean "{meant}"?' if meant else f"there are {', '.join(known)}"
+        raise UserError(f'site "{name}": there is no profile {name}.toml in {_listed(near)}; {hint}')
+    values: dict[str, Any] = {}
+    origins = dict.fromkeys(kinds(Site), Origin(DEFAULT))
+    for file in (folder / f"{name}.toml" for folder in folders(near)):
+        if file.is_file():
+            for key, value, origin in _read(file):
+                values[key], origins[key] = value, origin
+    return Profile(name, Site(**values), origins)
+
+
+def site_here(host: str, near: Path | None = None) -> str | None:
+    """Return the site whose host patterns match ``host``, or None."""
+    for name in site_names(near):
+        if any(fnmatch(host, pattern) for pattern in load_site(name, near).site.hosts):
+            return name
+    return None
+
+
+def _listed(near: Path | None) -> str:
+    return " or ".join(map(str, folders(near)))
+
+
+def _read(file: Path) -> Iterator[tuple[str, Any, Origin]]:
+    """Yield (key, value, origin) for each entry of a file. Raise ConfigError if the file is invalid."""
+    shipped = file.parent == SHIPPED
+    problems = Problems(f"{SHIPPED.parent.name}/{SHIPPED.name}/{file.name}" if shipped else str(file))
+    try:
+        text = file.read_text(encoding="utf-8-sig", errors="replace")
+    except OSError as error:
+        raise UserError(f"{file}: cannot be read: {os_reason(error).lower()}") from None
+    try:
+        document, lines = tomli.loads(text), key_lines(text)
+    except ValueError as error:
+        problems.add_syntax_error(text, error)
+        problems.raise_if_any()
+    reader = Reader(problems, Layer(), lines)
+    found: dict[str, tuple[Any, Origin]] = {}
+    for path, confidence, checked, written in _tables(document, reader):
+        for key, value in _values(written, path, reader).items():
+            if key in found:
+                reader.problem((*path, key), f"is given a second time, see {found[key][1].place}; remove one")
+            found[key] = value, Origin(reader.place((*path, key)), confidence, checked)
+    problems.raise_if_any()
+    yield from ((key, value, origin) for key, (value, origin) in found.items())
+
+
+def _tables(document: dict[str, Any], reader: Reader) -> Iterator[tuple[KeyPath, str, str, dict[str, Any]]]:
+    """(path, confidence, month, content) of each table that holds keys of a site."""
+    yield (), "", "", {name: value for name, value in document.items() if name not in CONFIDENCE}
+    for confidence in document.keys() & set(CONFIDENCE):
+        months = document[confidence]
+        if not isinstance(months, dict) or not all(
+            _MONTH.fullmatch(month) and isinstance(written, dict) for month, written in months.items()
+        ):
+            reader.problem(
+                (confidence,), f"must hold tables named after a month, such as [{confidence}.2026-08]"
+            )
+            continue
+        for month, written in months.items():
+            yield (confidence, month), confidence, month, written
+
+
+def _values(written: dict[str, Any], path: KeyPath, reader: Reader) -> dict[str, Any]:
+    """Validate and return a table's values, reporting problems to ``reader``."""
+    tables = {name: kind.item.table for name, kind in kinds(Site).items() if kind.item and kind.item.table}
+    plain = {name: value for name, value in written.items() if name not in tables}
+    values = reader.fields(Site, plain, path) or {}
+    for name in written.keys() & tables.keys():
+        values[name] = reader.tables(tables[name], written[name], (*path, name))
+    for i, queue in enumerate(values.get("queues", ())):
+        if queue.max_time and seconds(queue.max_time) is None:
+            reader.problem((*path, "queues", i, "max_time"), f'must be D-HH:MM:SS, got "{queue.max_time}"')
+    for i, variable in enumerate(values.get("env", ())):
+        if not re.fullmatch(r"[A-Za-z_]\w*=.*", variable):
+            reader.problem((*path, "env", i), f'must be "NAME=value", got "{variable}"')
+    if not re.fullmatch(r"([0-9]{1,2}(\.[0-9]+)*)?", cuda := values.get("driver_cuda", "")):
+        reader.problem((*path, "driver_cuda"), f'must be a CUDA version such as "12.2", got "{cuda}"')
+    if (rate := values.get("fabric_gbit")) is not None and rate < 1:
+        reader.problem((*path, "fabric_gbit"), f"must be at least 1, got {rate}")
+    for name, value in values.items():
+        for text in value if isinstance(value, list) else [value]:
+            if isinstance(text, str) and (problem := _unsafe_in_script(name, text)):
+                reader.problem((*path, name), problem)
+    return values
+
+
+def _unsafe_in_script(name: str, text: str) -> str:
+    """Return why a value cannot go into a job script, or ""."""
+    if name not in _FREE_TEXT and CONTROL.search(text):
+        return f'must be one line without control characters, got "{text}"'
+    if name in _EXPANDED_IN_JOB:
+        try:
+            double_quoted(text)
+        except UnsupportedSyntax as error:
+            return f'cannot expand "{text}": {error}; shell code belongs in setup'
+    return ""

@@ -1,0 +1,88 @@
+"""Check a run's transport against the network restrictions of its sites."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from torchtitan_diloco.config.schema.diloco import MirrorConfig
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.traits import method_traits, transport_traits
+from torchtitan_diloco.config.validation.rules import broken_relations
+from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.slurm.sites.profiles import Profile, load_site, site_names
+
+
+def sites_of(config: RunConfig, near: Path | None = None) -> dict[int, Profile]:
+    """Map island ids to profiles, for [[islands]] tables with a known site. ``near`` is the run's file."""
+    known = site_names(near)
+    return {table.id: load_site(table.site, near) for table in config.islands if table.site in known}
+
+
+def mirror_of(config: RunConfig, island: int) -> MirrorConfig | None:
+    """Return the [[hub.mirrors]] table that names an island. Such an island uses a spool at any site."""
+    return next((entry for entry in config.hub.mirrors if entry.island == island), None)
+
+
+def kind_at(config: RunConfig, site: Profile) -> str:
+    """Return the transport.kind to use at a site. A closed site replaces "hub" with a spool, but keeps a plug-in."""
+    closed = site.site.network == "closed" and config.transport.kind == "hub"
+    return "spool" if closed else config.transport.kind
+
+
+def config_at(config: RunConfig, site: Profile) -> RunConfig:
+    """Return the settings with the transport that a site uses."""
+    return replace(config, transport=replace(config.transport, kind=kind_at(config, site)))
+
+
+def broken_at(config: RunConfig, site: Profile) -> Iterator[str]:
+    """Yield the rules that an island's settings break once its site has replaced the transport."""
+    if kind_at(config, site) != config.transport.kind:
+        for keys, message in broken_relations(config_at(config, site)):
+            yield f"{keys[0]}: {message} ({site.name} has no outbound network, so this island uses a spool)"
+
+
+def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterator[Finding]:
+    """Yield each reason why islands at these sites cannot communicate. Islands at one site can always connect."""
+    method, kind = config.semi_sync.method, config.transport.kind
+    if method_traits(method).standalone:
+        return
+    apart = {i: site.name for i, site in sites.items() if site.site.network != "mutual"}
+    if (
+        (method_traits(method).per_step or transport_traits(kind).peer_to_peer)
+        and apart
+        and len({site.name for site in sites.values()}) > 1
+    ):
+        what = (
+            f'semi_sync.method = "{method}"'
+            if method_traits(method).per_step
+            else f'transport.kind = "{kind}"'
+        )
+        instead = '"diloco" with transport.kind = "hub"' if method_traits(method).per_step else '"hub"'
+        yield (
+            Finding(
+                f"{what} needs nodes that reach one another, but the nodes of {_named(apart)} accept no connections from "
+                f"outside",
+                f"use {instead}, which needs only outbound connections",
+            )
+        )
+    files = {i: site.name for i, site in sites.items() if kind_at(config, site) != kind}
+    if files and not config.transport.dir:
+        yield (
+            Finding(
+                f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network",
+                "set transport.dir to a folder at that site, through which the island exchanges files with the hub "
+                "(docs/guides/spool.md)",
+            )
+        )
+
+
+def transport_errors(config: RunConfig, site: Profile, near: Path) -> list[Finding]:
+    """Return the reasons why an island cannot exchange from this site. ``near`` is the run's file."""
+    sites = sites_of(config, near) | {config.island.id: site}
+    if between_sites := list(broken_transport(config, sites)):
+        return between_sites
+    return [Finding(why, "correct that setting for this island") for why in broken_at(config, site)]
+
+
+def _named(islands: Mapping[int, str]) -> str:
+    return " and ".join(f"{site} (island {i})" for i, site in islands.items())

@@ -1,0 +1,100 @@
+"""Track which run owns a hub state folder, so that a hub never serves another run's weights."""
+
+import json
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.store.folder import HubPaths
+from torchtitan_diloco.util.files import write_whole
+
+_CONTENT = (
+    HubPaths.state,  # moved first, since no hub resumes from the other files without it
+    HubPaths.owner,
+    HubPaths.journal,
+    HubPaths.amendments,
+    HubPaths.epoch,
+    HubPaths.incarnations,
+    HubPaths.parts,
+    HubPaths.results,
+    HubPaths.milestones,
+    HubPaths.reports,
+    HubPaths.discarded,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Owner:
+    """The run that owns a folder. ``run_id`` is the islands' run id, or the run name for a manually started hub."""
+
+    run_id: str
+    name: str
+
+
+def owner_of(folder: Path) -> Owner | None:
+    """Return the folder's owner, or None if it has no resumable state or no recorded owner."""
+    journal, state = HubPaths(folder).journal, HubPaths(folder).state
+    if not (
+        state.exists()
+        or HubPaths(folder).amendments.exists()
+        or (journal.exists() and journal.stat().st_size > 0)
+    ):
+        return None
+    try:
+        data = json.loads(HubPaths(folder).owner.read_bytes())
+        return Owner(str(data["run_id"]), str(data["name"]))
+    except (OSError, ValueError, KeyError, TypeError):
+        pass
+    try:  # state written before the owner file existed
+        run_id = str(json.loads(state.read_bytes())["terms"]["run_id"])
+        return Owner(run_id, run_id)
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def claim(folder: Path, run_id: str, name: str) -> None:
+    """Record this run as the folder's owner.
+
+    A manually started hub knows only the run's name, so it can resume state left by a hub of `run`, and vice versa. Raises
+    UserError if another run owns the state or the folder is not writable.
+    """
+    try:
+        owner = owner_of(folder)
+        if owner and owner.run_id not in (run_id, name) and not (run_id == name == owner.name):
+            raise UserError(
+                f"hub.dir: {folder} holds the hub's state of run {owner.name} ({owner.run_id}), not of {name} "
+                f"({run_id}); set hub.dir to another folder, or move {folder} away; the islands then upload the "
+                "state on joining"
+            )
+        folder.mkdir(parents=True, exist_ok=True)
+        write_whole(HubPaths(folder).owner, [json.dumps(asdict(Owner(run_id, name))).encode() + b"\n"])
+    except OSError as error:
+        raise unwritable(folder, error, "hub.dir") from None
+
+
+def set_aside(folder: Path, known: set[str], now: float) -> str:
+    """Move the state to a subfolder unless its run id is in ``known``.
+
+    Returns a message for the user, or "" if nothing was moved. Raises UserError if the move fails.
+    """
+    try:
+        owner = owner_of(folder)
+        if owner is None or owner.run_id in known:
+            return ""
+        stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(now))
+        aside = HubPaths(folder).earlier_run(stamp)
+        count = 1
+        while aside.exists():
+            count += 1
+            aside = HubPaths(folder).earlier_run(f"{stamp}-{count}")
+        aside.mkdir()
+        for name in _CONTENT:
+            if (folder / name).exists():
+                (folder / name).rename(aside / name)
+    except OSError as error:
+        raise UserError(
+            f"hub.dir: an earlier run's state in {folder} cannot be moved aside: "
+            f"{error.strerror}; set hub.dir to another folder"
+        ) from None
+    return f"hub.dir holds the hub's state of another run ({owner.run_id}); moved aside to {aside}"

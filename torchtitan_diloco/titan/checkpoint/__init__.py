@@ -1,0 +1,1 @@
+"""Save and resume an island through TorchTitan's checkpoints, and start it from other weights."""

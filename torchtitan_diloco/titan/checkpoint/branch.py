@@ -1,0 +1,179 @@
+"""Start a branch from the global model and the run-wide data positions, and record what later branches need."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+import torch
+from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE
+
+from torchtitan_diloco.config.branches import BranchSettings, Inheritance, inheritance
+from torchtitan_diloco.data.reading.branches import branch_positions
+from torchtitan_diloco.data.reading.carry_over import SampleOrder, described
+from torchtitan_diloco.data.reading.streams import check_streams
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.fragments import layout_of
+from torchtitan_diloco.outer.history.amendment_requests import require_exchange
+from torchtitan_diloco.outer.history.amendments import SYNC_EVERY, Amendment
+from torchtitan_diloco.semi_sync.base import SemiSync, Setup
+from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
+from torchtitan_diloco.store.branch_point import RECORD, SETTING, BranchPoint
+from torchtitan_diloco.store.outer_state import State
+from torchtitan_diloco.titan.checkpoint.stored_model import load_global_model
+from torchtitan_diloco.titan.checkpoint.warm_start import WarmStart
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.loaders.loader_position import inherit_positions
+
+logger = logging.getLogger(__name__)
+
+
+def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: int) -> int:
+    """Replace the island-local state that an initial checkpoint has given by its run's. Call on all ranks.
+
+    Returns the run progress that corresponds to the loaded ``step``. Raises UserError.
+    """
+    point, warnings = checkpoints.branch_point, list(checkpoints.warnings)
+    if point is not None:
+        if point.anchors_only:
+            _require_floating_point(checkpoints, setup)
+        warnings += [*point.warnings(), *load_global_model(point, setup)]
+        wanted = lambda name: (
+            not (checkpoints.initial_load_model_only or name in checkpoints.exclude_from_loading)
+        )
+        if wanted(TRAIN_STATE):
+            step = point.progress(step)
+            if setup.tokens and (tokens := point.merged_tokens()):
+                if tokens >= setup.tokens:
+                    raise UserError(
+                        f"training.tokens: {point.stored.folder} has merged {tokens:,} tokens already, and they "
+                        "count towards the budget; raise training.tokens"
+                    )
+                method.inherited_tokens = tokens
+            if setup.cooldown_start:
+                warnings += point.cooldown_warnings(_own_lr(checkpoints))
+            if checkpoints.inherits_amendments and point.amended():
+                warnings += _inherit_amendments(checkpoints, point, method, setup, step)
+        if DATALOADER not in checkpoints.exclude_from_loading:
+            warnings += _seek(point, setup, keep=wanted(DATALOADER))
+    if checkpoints.changes_optimizer and isinstance(method, OuterLoop):
+        method.loop.rewarm.start(setup.rollback_rewarm_steps)
+    if checkpoints.began_with is not None:
+        warnings = [f"{SETTING}: {warning}" for warning in warnings]
+        for warning in warnings if setup.group.is_gateway else ():
+            logger.warning("%s", warning)
+        setup.trace.event("branch", step=step, path=checkpoints.began_with, warnings=warnings)
+    return step
+
+
+def _inherit_amendments(
+    checkpoints: WarmStart, point: BranchPoint, method: SemiSync, setup: Setup, progress: int
+) -> list[str]:
+    """Give the run's amendments to the branch's initial outer state, and return the warnings.
+
+    The outer state carries them to the islands that lack the checkpoint, and through restarts.
+    """
+    found: Inheritance | UserError | None = None
+    if setup.group.is_gateway:
+        try:
+            found = inheritance(point, _own_settings(checkpoints, setup))
+        except UserError as error:
+            found = error
+    inherited: Inheritance | UserError = setup.group.broadcast(found)
+    if isinstance(inherited, UserError):
+        raise inherited
+    for key, pair in inherited.changes.items():
+        assert isinstance(method, OuterLoop)
+        clock = method.loop.clock
+        slot = 0
+        if key == SYNC_EVERY:  # the branch's first slot is already scheduled
+            slot = clock.reached(clock.own_step(progress)) + 1
+            try:
+                require_exchange({key: pair}, slot - 1, clock, setup.config.overlap, setup.steps)
+            except ValueError:
+                inherited.warnings.append(
+                    f"the run's {key} was amended to {pair[1]}, which does not fit the branch's fragments, overlap or "
+                    f"length, so it uses {pair[0]}"
+                )
+                continue
+        method.inherited_amendments += (Amendment(f"inherited-{key}", slot, {key: pair}),)
+    return inherited.warnings
+
+
+def _own_lr(checkpoints: WarmStart) -> float | None:
+    settings = checkpoints.record.settings if checkpoints.record else {}
+    return float(settings["optimizer"]["lr"]) if "optimizer" in settings else None
+
+
+def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
+    sources = {}
+    if isinstance(feed := setup.feed, CorpusDataLoader):
+        order = _order_of(feed)
+        for source, table in zip(feed.sources, feed.tables, strict=True):
+            sources[source.name] = {
+                **order.sources[source.name],
+                "weight": source.weight,
+                "setting": table.weight,
+            }
+    return BranchSettings(setup.config, _own_lr(checkpoints), sources)
+
+
+def _require_floating_point(checkpoints: WarmStart, setup: Setup) -> None:
+    tensors = checkpoints.states[MODEL].state_dict().values()
+    if setup.group.any(not all(tensor.is_floating_point() for tensor in tensors if torch.is_tensor(tensor))):
+        raise UserError(
+            f"{SETTING}: this model has integer tensors, such as hash routing tables, which the milestone "
+            f"{checkpoints.began_with} does not hold; give a checkpoint"
+        )
+
+
+def _seek(point: BranchPoint, setup: Setup, keep: bool) -> list[str]:
+    """Move the loader to the run's positions, and return the warnings."""
+    feed, found = setup.feed, None
+    if not isinstance(feed, CorpusDataLoader):
+        return inherit_positions(point, setup.batches, setup) if keep and setup.batches else []
+    if setup.group.is_gateway:
+        found = branch_positions(point, _order_of(feed), keep)
+    positions, warnings = setup.group.broadcast(found)
+    # A shared state also passes on the positions of sources that only other islands hold.
+    shared = setup.config.traits.shared_anchor or setup.config.traits.per_step
+    held = {source.name for source in feed.sources}
+    unknown = {n for n in check_streams(positions, feed.sources) if not shared or n.partition("/")[0] in held}
+    if positions:
+        feed.assign(feed.positions() | {name: at for name, at in positions.items() if name not in unknown})
+        feed.placed = True
+    return list(warnings)
+
+
+def _order_of(feed: CorpusDataLoader) -> SampleOrder:
+    state, sources = feed.state_dict(), feed.describe()["sources"]
+    return SampleOrder(
+        state["seed"],
+        state["shards"],
+        {name: described(s["path"], s["samples"]) for name, s in sources.items()},
+    )
+
+
+class BranchRecord:
+    """Adds to each checkpoint what a branch with other settings cannot derive from its own."""
+
+    def __init__(self, method: SemiSync, setup: Setup) -> None:
+        self._method, self._feed, self._is_gateway = method, setup.feed, setup.group.is_gateway
+        self._fixed: dict[str, Any] = {}
+        if self._is_gateway and isinstance(setup.feed, CorpusDataLoader):
+            self._fixed["order"] = asdict(_order_of(setup.feed))
+        if self._is_gateway and isinstance(method, OuterLoop):
+            self._fixed["layout"] = layout_of(method.loop.fragments)
+
+    def added_to(self, state: State, step: int) -> State:
+        """Return the method's ``state`` at the island's ``step``, with the record."""
+        description, tensors = state
+        if not (self._is_gateway and (description or self._fixed)):
+            return state
+        record: Mapping[str, Any] = {
+            **self._fixed,
+            "progress": self._method.progress(step),
+            "complete": self._method.complete(),
+            "positions": self._feed.positions() if self._feed and not description.get("outer") else {},
+        }
+        return description | {RECORD: record}, tensors

@@ -1,0 +1,327 @@
+"""Initialize a run from a checkpoint, a milestone or Hugging Face weights.
+
+TorchTitan loads them through ``checkpoint.initial_load_*`` if the island has no checkpoint of its own. This module adds clear
+errors, and ``branch`` then replaces one island's weights and data positions by those of its run.
+"""
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.api import CheckpointException
+from torchtitan.components.checkpointer import DATALOADER, MODEL, OPTIMIZER, TRAIN_STATE
+from torchtitan.components.checkpointer.utils import canonical_fqn
+
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.muon import Muon
+from torchtitan_diloco.outer.samples.assignment import furthest
+from torchtitan_diloco.outer.samples.leases import run_positions
+from torchtitan_diloco.store.branch_point import BranchPoint, Stored
+from torchtitan_diloco.store.commit_marker import broken
+from torchtitan_diloco.store.dcp_metadata import first_failure, stored_keys
+from torchtitan_diloco.store.folder import StepPaths
+from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.titan.api import CheckpointManager
+from torchtitan_diloco.titan.checkpoint.hf_weights import MatchedAdapter
+from torchtitan_diloco.titan.checkpoint.initial_tensors import (
+    InitialWeights,
+    Wanted,
+    match_dcp,
+    match_safetensors,
+    require_step,
+)
+from torchtitan_diloco.titan.checkpoint.load_02 import load_02
+from torchtitan_diloco.titan.checkpoint.model_check import check_branch
+from torchtitan_diloco.titan.checkpoint.saving import Ranks
+from torchtitan_diloco.titan.checkpoint.titan_02 import DATA_RESTARTS, is_titan_02
+from torchtitan_diloco.titan.checkpoint.weight_files import dcp_headers, require_checkpoint
+from torchtitan_diloco.titan.hf.initial_weights import require_own_config
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.loaders.loader_position import has_other_islands_loader
+from torchtitan_diloco.titan.model.shape import shape_of
+from torchtitan_diloco.util.logs import without_message
+from torchtitan_diloco.util.units import first_names
+from torchtitan_diloco.util.versions import V04
+
+logger = logging.getLogger(__name__)
+
+PATH = "checkpoint.initial_load_path"
+_TITAN_LOGGER = "torchtitan.components.checkpointer.base" if V04 else ""
+
+
+class WarmStart(CheckpointManager):
+    """Extends the ``initial_load_*`` handling of TorchTitan's checkpoint manager."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(CheckpointManager.Config):
+        chosen_rope: list[str] = field(default_factory=list)
+        """RoPE keys of [model] that the user has set, and that may therefore differ from the initial weights'."""
+
+        allow_changes: list[str] = field(default_factory=list)
+        """Other parts of the model's identity that may differ from the initial checkpoint's."""
+
+        initial_load_amendments: bool = True
+        """Whether a branch inherits its run's amendments."""
+
+        initial_load_ignore: list[str] = field(default_factory=list)
+        """Tensors or modules of the initial weights for which the model need not have a place."""
+
+        def __post_init__(self) -> None:
+            # TorchTitan warns of its own default at each copy of the config.
+            with without_message("initial_load_model_only=True has no effect", _TITAN_LOGGER):
+                CheckpointManager.Config.__post_init__(self)
+
+    sd_adapter: Any
+    _ranks: Ranks
+    _config: Config
+
+    record: ModelRecord | None = None
+    """The record of the trainer's model, which is saved and compared. The trainer sets it."""
+    began_with: str | None = None
+    """The initial checkpoint that this incarnation loaded; None after a resume or random initialization."""
+    branch_point: BranchPoint | None = None
+    """Its run's state, if it is a local folder other than Hugging Face weights."""
+    warnings: tuple[str, ...] = ()
+    """The states that it could not restore, and the changes to its model."""
+    changes_optimizer = False
+    """Whether it holds the state of another optimizer, which was left out."""
+    has_loader_state = False
+    """Whether the data loader has been given a saved state, from that checkpoint or from the island's own."""
+    island = 0
+
+    @property
+    def inherits_amendments(self) -> bool:
+        return self._config.initial_load_amendments
+
+    def _load(self, step: int = -1) -> bool:
+        path = self.initial_load_path or (self.sd_adapter.hf_assets_path if self.initial_load_in_hf else None)
+        if step == -1 and path and self._find_load_step() == -1:
+            if "://" not in path:
+                require_checkpoint(Path(path), self.initial_load_in_hf)
+                if not self.initial_load_in_hf:
+                    self.branch_point = self._read_branch_point(Path(path))
+                elif warning := self._compare_configs(Path(path)):
+                    logger.warning("%s", warning)
+            self.began_with = path
+            if self.branch_point is not None and self.branch_point.anchors_only:
+                return True
+        return bool(super()._load(step))
+
+    def _compare_configs(self, folder: Path) -> str:
+        """Raise UserError if Hugging Face weights belong to another model. Return a warning, or ""."""
+        model = self.sd_adapter.model_config
+        fields = {} if getattr(model, "as_09", False) else getattr(model, "hf_fields", {})
+        config = self._config
+        return require_own_config(folder, shape_of(model), fields, config.chosen_rope, config.allow_changes)
+
+    def _read_branch_point(self, folder: Path) -> BranchPoint:
+        """Read and verify the stored state on all ranks. Raises UserError."""
+        found: BranchPoint | UserError | None = None
+        if self._ranks.rank == 0:
+            try:
+                found = BranchPoint.read(folder)
+            except UserError as error:
+                found = error
+        point: BranchPoint | UserError = self._ranks.tell(found)
+        if isinstance(point, UserError):
+            raise point
+        require_undamaged(folder, self._ranks)
+        if self.record is not None and (
+            warning := check_branch(
+                self.record.identity, point, self._config.chosen_rope, self._config.allow_changes
+            )
+        ):
+            self.warnings += (warning,)
+        for peer in point.peers:
+            require_undamaged(peer.folder, self._ranks, anchors_only=True)
+        return point
+
+    def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
+        """Load a checkpoint. Raises UserError on all ranks if the initial checkpoint lacks a requested state."""
+        if self.began_with is None:
+            super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
+            self.has_loader_state = DATALOADER in state_dict
+            return
+        if self.initial_load_in_hf:
+            self._require_names(state_dict)
+        held = set() if self.initial_load_in_hf else names_in(checkpoint_id)
+        if TRAIN_STATE in state_dict:
+            require_step(checkpoint_id, f"{TRAIN_STATE}.step" in held)
+        is_02 = is_titan_02(held)
+        # A record has been compared already.
+        is_matched = is_02 or not (
+            "://" in checkpoint_id or Path(checkpoint_id, StepPaths.model_record).exists()
+        )
+        weights = self._match(checkpoint_id, state_dict) if is_matched else None
+        if OPTIMIZER in state_dict and self._is_of_other_optimizer(held):
+            del state_dict[OPTIMIZER]
+            self.changes_optimizer = True
+            self.warnings += (
+                "the checkpoint holds the state of another optimizer, so this run's starts fresh",
+            )
+        loader = state_dict.pop(DATALOADER, None)
+        adapter = self.sd_adapter
+        if weights and self.initial_load_in_hf:
+            self.sd_adapter = MatchedAdapter(adapter, weights)
+        try:
+            if weights and is_02:
+                states = {name: state for name, state in self.states.items() if name in (MODEL, *state_dict)}
+                load_02(checkpoint_id, states, weights.sources, held, self._ranks.group)
+            else:
+                super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
+        except CheckpointException as error:
+            _, reason = first_failure(error)
+            what = reason.rstrip(".")
+            raise UserError(
+                f"{PATH}: {checkpoint_id} is damaged, or not of the model that [model] names ({what})"
+            ) from error
+        finally:
+            self.sd_adapter = adapter
+        point = self.branch_point
+        # ``branch`` then moves the loader to the run's position.
+        has_run_position = point is not None and (
+            isinstance(loader, CorpusDataLoader) or has_other_islands_loader(point, self.island)
+        )
+        if loader is None or has_run_position:
+            return
+        if is_02:
+            self.warnings += (DATA_RESTARTS,)
+        elif why := go_on_reading(loader, checkpoint_id, held, self._ranks.group):
+            self.warnings += (f"the data is read from its beginning, since {why}",)
+        else:
+            self.has_loader_state = True
+
+    def _fit_shards(self, state_dict: Mapping[str, torch.Tensor]) -> None:
+        """Make a save in Hugging Face's format write exactly the model's tensors. Collective.
+
+        TorchTitan takes their names from the initial weights' index. With scales or more layers in it, the files are invalid.
+        """
+        if shards := self.sd_adapter.fqn_to_index_mapping:
+            first = min(shards.values())
+            stages = self._ranks.collect(list(self.sd_adapter.to_hf(_blank(state_dict))))
+            self.sd_adapter.fqn_to_index_mapping = {
+                name: shards.get(name, first) for stage in stages for name in stage
+            }
+
+    def _is_of_other_optimizer(self, held: set[str]) -> bool:
+        """Compare a checkpoint's keys with this run's optimizer. Collective, since a pipeline stage may have no Muon."""
+        optimizers = self.states[OPTIMIZER].optimizers
+        # The state of a user's optimizer may have any names. The load reports those that it lacks.
+        is_known = all(isinstance(each, Muon | torch.optim.Adam | torch.optim.AdamW) for each in optimizers)
+        known, muon = zip(
+            *self._ranks.collect((is_known, any(isinstance(each, Muon) for each in optimizers))), strict=True
+        )
+        return all(known) and any(muon) != any(key.endswith(".momentum_buffer") for key in held)
+
+    def _match(self, folder: str, state_dict: Mapping[str, torch.Tensor]) -> InitialWeights:
+        """Match the initial weights to the tensors of all pipeline stages. Raises UserError on all ranks."""
+        model = self.states[MODEL]
+        tensors = self.sd_adapter.to_hf(_blank(state_dict)) if self.initial_load_in_hf else model.state_dict()
+        own = {name: tuple(getattr(tensor, "shape", ())) for name, tensor in tensors.items()}
+        wanted = Wanted(
+            shapes={name: shape for stage in self._ranks.collect(own) for name, shape in stage.items()},
+            ignored=self._config.initial_load_ignore,
+            dequantizes=self.initial_load_in_hf_quantized and _dequantizes(self.sd_adapter, folder),
+            saved_name=getattr(self.sd_adapter, "saved_name", str),
+        )
+        is_tied = any(getattr(part, "enable_weight_tying", False) for part in model.model)
+        found: InitialWeights | UserError | None = None
+        try:
+            if self._ranks.rank == 0 and self.initial_load_in_hf:
+                found = match_safetensors(Path(folder), wanted)
+            elif self._ranks.rank == 0:
+                found = match_dcp(folder, dcp_headers(folder), wanted, compare_tied=is_tied)
+        except UserError as error:
+            found = error
+        weights: InitialWeights | UserError = self._ranks.tell(found)
+        if isinstance(weights, UserError):
+            raise weights
+        self.warnings += (weights.warning,) if weights.warning else ()
+        return weights
+
+    def _require_names(self, state_dict: Mapping[str, torch.Tensor]) -> None:
+        """Raise UserError if parameters would stay random because TorchTitan lacks their Hugging Face names."""
+        buffers = {canonical_fqn(n) for part in self.states[MODEL].model for n, _ in part.named_buffers()}
+        if lost := [name for name in unknown_to_hf(self.sd_adapter, state_dict) if name not in buffers]:
+            raise UserError(
+                f"checkpoint.initial_load_in_hf: TorchTitan has no Hugging Face name for {some(lost)} of this model; "
+                "give a checkpoint in TorchTitan's format"
+            )
+
+
+def some(names: Sequence[str]) -> str:
+    """Format the first name and the number of remaining ones."""
+    return first_names(names, 1)
+
+
+def require_undamaged(folder: Path, ranks: Ranks, anchors_only: bool = False) -> None:
+    """Verify the hashes of an island checkpoint or a milestone, since nothing else detects a flipped bit. Raises UserError.
+
+    Plain TorchTitan checkpoints have no hashes. Call on all ranks, which share the reading.
+    """
+    why = ""
+    try:
+        files = Stored.read(folder).files
+        unused = (".safetensors", ".distcp") if anchors_only else (".safetensors",)
+        names = [name for name in sorted(files) if name.startswith("anchor.") or not name.endswith(unused)]
+        why = broken(folder, files, names[ranks.rank :: ranks.size])
+    except ValueError as error:
+        why = str(error)
+    if damage := next(filter(None, ranks.collect(why)), ""):
+        raise UserError(f"{PATH}: {folder} is damaged: {damage}; copy it again, or give another one")
+
+
+def unknown_to_hf(adapter: Any, state_dict: Mapping[str, torch.Tensor]) -> list[str]:
+    """Return the names that a TorchTitan adapter silently drops in a round trip through the Hugging Face format."""
+    known = adapter.from_hf(adapter.to_hf(_blank(state_dict)))
+    return [name for name in state_dict if name not in known]
+
+
+def _dequantizes(adapter: Any, folder: str) -> bool:
+    """Return whether the adapter has a reader of quantized weights. The default one would drop their scales."""
+    return type(adapter.get_hf_storage_reader(folder, True)) is not dcp.HuggingFaceStorageReader
+
+
+def _blank(state_dict: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    return {name: torch.empty(tensor.shape, device="meta") for name, tensor in state_dict.items()}
+
+
+def names_in(folder: str) -> set[str]:
+    """Return the flat keys of a TorchTitan checkpoint. Raises UserError if its metadata is unreadable."""
+    return stored_keys(folder, PATH)
+
+
+def go_on_reading(loader: Any, folder: str, held: set[str], group: Any = None) -> str:
+    """Restore a data loader's position from a checkpoint. Return "" on success, else the reason. Call on all ranks."""
+    there = {name.partition(".")[2] for name in held if name.startswith(f"{DATALOADER}.")}
+    state = loader.state_dict()
+    ranks = state.get("world_size")  # each rank of TorchTitan's own loader saves a state of its own
+    if there != ({"world_size", *(f"dp_rank_{rank}" for rank in range(ranks))} if ranks else set(state)):
+        before = sum(name.startswith("dp_rank_") for name in there)
+        if ranks and before:
+            return f"TorchTitan's loader was saved for {before} data-parallel ranks, and there are {ranks}"
+        return f"{folder} has no position for this data loader"
+    assign = getattr(loader, "assign", None)
+    begin: dict[str, int] = loader.positions() if assign else {}
+    try:
+        dcp.load({DATALOADER: loader}, checkpoint_id=folder, process_group=group)
+    except UserError as error:  # saved for a different corpus or sample order
+        return str(error)
+    if assign is not None:
+        by_all = read_by_all(Path(folder))
+        assign(begin | furthest(by_all, loader.positions()))
+    return ""
+
+
+def read_by_all(folder: Path) -> dict[str, int]:
+    """Return the whole run's stream positions, if an island wrote the checkpoint."""
+    try:
+        description = json.loads(StepPaths(folder).description.read_text())
+    except FileNotFoundError:
+        return {}
+    return run_positions(description.get("outer", description))

@@ -1,0 +1,1 @@
+"""The data loaders that an island gives to TorchTitan's trainer."""

@@ -1,0 +1,264 @@
+"""The island's data loader, which splits the samples of its assigned streams across its ranks."""
+
+import json
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+
+import torch
+import tyro
+from torchtitan.components.tokenizer import BaseTokenizer
+
+from torchtitan_diloco.config.schema.diloco import DataSource
+from torchtitan_diloco.data.corpus import Sequences
+from torchtitan_diloco.data.divided.index import SHARDS
+from torchtitan_diloco.data.divided.reader import DividedCorpus
+from torchtitan_diloco.data.joined import Samples
+from torchtitan_diloco.data.reading.corpus_size import require_batch
+from torchtitan_diloco.data.reading.held_out import source_names, split
+from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
+from torchtitan_diloco.data.reading.read_ahead import ReadAhead
+from torchtitan_diloco.data.reading.run_sources import Placement
+from torchtitan_diloco.data.reading.samples import reopen, require_embeddings
+from torchtitan_diloco.data.reading.source_weights import weights_of
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
+from torchtitan_diloco.data.reading.walk import Walk
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.resume_rules import require_same_corpora, require_same_order
+from torchtitan_diloco.titan.api import BaseDataLoader
+
+logger = logging.getLogger(__name__)
+
+
+class CorpusDataLoader(BaseDataLoader):
+    """Infinite loader over prepared corpora, with the batch format of TorchTitan's text loader.
+
+    Yields ``({"input": int64 [B, L], "positions": int64 [B, L]}, labels int64 [B, L])``. Sequences are full, so no label is
+    ignored.
+
+    Samples come from the assigned streams (see ``outer.samples.assignment``; initially all that the island may read), in
+    ``data.mixture`` order. Of a step's D * B samples, rank r of D takes [r * B, (r + 1) * B). The state is one position per
+    stream, equal on all ranks, so an island can resume with any number of ranks. The next step's samples are read in the
+    background, but the state reflects exactly the samples yielded.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseDataLoader.Config):
+        sources: Annotated[list[DataSource], tyro.conf.Suppress] = field(default_factory=list)
+        """Corpora and their weights."""
+
+        seed: int = 0
+        """Seed of the sample order; the same for all islands of a run."""
+
+        shards: int = 64
+        """Number of shards per source; the same for all islands of a run."""
+
+        held_out: Annotated[float, tyro.conf.Suppress] = 0.0
+        """Share of each source that is never read."""
+
+        held_out_from: Annotated[Placement, tyro.conf.Suppress] = "end"
+        """Where that share is."""
+
+        known: Annotated[dict[str, Any], tyro.conf.Suppress] = field(default_factory=dict)
+        """See ``data.reading.samples.reopen``."""
+
+        island_id: int = 0
+        """Number of this island, from 0."""
+
+        num_islands: int = 1
+        """Number of islands among which the corpora are divided at first."""
+
+        model_vocab_size: int = 0
+        """Vocabulary of the model, to be checked against the corpora; 0 = not checked."""
+
+        vocab_size_is_written: bool = False
+        """Whether the size comes from model.vocab_size rather than the flavor."""
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        dp_world_size: int,
+        dp_rank: int,
+        tokenizer: BaseTokenizer,
+        seq_len: int,
+        local_batch_size: int,
+        **_: Any,
+    ) -> None:
+        """Raises UserError when a corpus is absent, damaged, too small or unfit for tokenizer, seq_len or model."""
+        if not config.sources or not all(source.path for source in config.sources):
+            raise UserError("data.sources.path: not set; give the folder of a prepared corpus")
+        if config.shards < config.num_islands:
+            raise UserError(
+                f"data.shards: is {config.shards}, but the run has {config.num_islands} islands "
+                "(semi_sync.num_islands); give at least as many shards"
+            )
+        folder = getattr(tokenizer, "tokenizer_path", None)
+        if folder is None:
+            raise UserError(
+                f"model.hf_assets_path: a corpus needs TorchTitan's HuggingFaceTokenizer, "
+                f"not {type(tokenizer).__name__}"
+            )
+        self._config = config
+        self.samples: list[Samples] = []
+        sizes = []
+        for source in config.sources:
+            whole = reopen(source, folder, seq_len, config.known)
+            sizes.append(len(whole))
+            require_embeddings(
+                whole, source.path, size=config.model_vocab_size, written=config.vocab_size_is_written
+            )
+            self.samples.append(split(whole, config.held_out, config.held_out_from)[0])
+        self.batch_size = dp_world_size * local_batch_size
+        """Sequences that all ranks of the island read together for one micro-batch."""
+        self._check(seq_len, dp_world_size, local_batch_size)
+        self.tables = config.sources
+        """The file's table for each of ``sources``."""
+        weighted = zip(config.sources, self.samples, weights_of(config.sources, sizes), strict=True)
+        self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
+        _check_names(config.sources, self.sources)
+        self._first, self._count = dp_rank * local_batch_size, local_batch_size
+        self.walk = Walk(self.sources, self.batch_size, phase=config.island_id)
+        self.leases = LeaseWalk(self.sources, self.batch_size, phase=config.island_id)
+        """With elastic data, the method assigns and saves these, and the streams of ``walk`` are not read."""
+        self.batches_per_step = 8
+        """The number of batches that are read ahead together. The trainer sets it before the first batch."""
+        self.placed = False
+        """Whether the position was restored from a saved state."""
+        self.on_mixture: Callable[[dict[str, float]], None] = lambda weights: None
+        """Receives the weights of several sources, by their names in validations, before the first batch that uses them."""
+        self._amended: Mapping[str, float] = {}
+        self._is_reported = False
+
+    # ---- trainer interface -----------------------------------------------------------------------------------------
+
+    def holds(self) -> dict[str, str]:
+        """The shards this island may read, by source."""
+        return self.walk.holds()
+
+    def positions(self) -> dict[str, int]:
+        """Return the position of each of the island's streams, counted over all ranks and epochs."""
+        return self.walk.positions()
+
+    def assign(self, positions: Mapping[str, int]) -> None:
+        """Switch to these streams and positions from the next batch on. Safe during iteration."""
+        self.walk.assign(positions)
+
+    def weigh(self, weights: Mapping[str, float]) -> None:
+        """Use these mixture weights from the next batch on. Omitted sources use their configured weight."""
+        self.walk.weigh(weights)
+        self.leases.weigh(weights)
+        self._amended = weights
+        self._is_reported = False
+
+    def mixture(self) -> dict[str, float]:
+        """Return the current weight of each source, by its name in validations."""
+        names = source_names([source.path for source in self._config.sources])
+        weights = [self._amended.get(source.name, source.weight) for source in self.sources]
+        return dict(zip(names, weights, strict=True))
+
+    def _report_mixture(self) -> None:
+        if not self._is_reported and len(self.sources) > 1:
+            weights = self.mixture()
+            self.on_mixture(weights)
+            for table, weight in zip(self._config.sources, weights.values(), strict=True):
+                if weight and not table.weight and not self._first:
+                    logger.warning(
+                        "%s has weight = 0 in the file, but is read: an amendment gives it %g",
+                        table.path,
+                        weight,
+                    )
+        self._is_reported = True
+
+    def describe(self) -> dict[str, Any]:
+        """Return the metadata that the ledger needs to map positions to samples."""
+        tables = zip(self.sources, self._config.sources, strict=True)
+        sources = {source.name: source.describe(table.path) for source, table in tables}
+        return {"seed": self._config.seed, "sources": sources, "held_out_from": self._config.held_out_from}
+
+    @property
+    def epoch(self) -> int:
+        """Return the zero-based epoch of the least advanced stream."""
+        return (self.leases or self.walk).epoch()
+
+    # ---- TorchTitan's interface ------------------------------------------------------------------------------------
+
+    def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
+        reader = ReadAhead(self.samples, self._first, self._count, self.batches_per_step)
+        while True:
+            self._report_mixture()
+            # Advance before yielding, so that a state saved while the batch is in use counts it as consumed.
+            yield as_batch(reader.next_batch(self.leases or self.walk))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the stream positions (as JSON, since their number varies) and order settings. Equal on all ranks."""
+        config = self._config
+        positions = self.positions()
+        # A branch hands the positions of other islands' sources to the outer state, and with leases they stay in the walk.
+        for name in check_streams(positions, self.sources):
+            del positions[name]
+        return {"positions": json.dumps(positions), "seed": config.seed, "shards": config.shards}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Resume at the saved positions. An empty state is ignored.
+
+        Raises UserError if the state was saved for a different corpus, shard count or sample order.
+        """
+        if not state_dict:
+            return
+        if "positions" not in state_dict:
+            raise UserError(
+                "checkpoint.folder: the checkpoint has no positions by stream (it is from an earlier release); "
+                "choose another job.name, or another checkpoint.load_step"
+            )
+        require_same_order(state_dict, self._config.seed, self._config.shards)
+        positions: dict[str, int] = json.loads(state_dict["positions"])
+        require_same_corpora(positions, self.sources)
+        self.walk.assign(positions)
+        self.placed = True
+
+    # ---- checks ----------------------------------------------------------------------------------------------------
+
+    def _check(self, seq_len: int, ranks: int, local_batch_size: int) -> None:
+        config = self._config
+        require_batch(
+            path=", ".join(source.path for source in config.sources),
+            sequences=sum(map(len, self.samples)),
+            seq_len=seq_len,
+            num_islands=config.num_islands,
+            dp_ranks=ranks,
+            local_batch_size=local_batch_size,
+        )
+
+
+def as_batch(sequences: Sequences) -> tuple[dict[str, torch.Tensor], torch.Tensor]:
+    """Convert sequences to TorchTitan's batch format without copying."""
+    inputs, positions, labels = map(torch.from_numpy, sequences)
+    return {"input": inputs, "positions": positions}, labels
+
+
+def _cut(source: DataSource, samples: Samples, weight: float, config: CorpusDataLoader.Config) -> Source:
+    try:
+        cut = Source.cut(
+            samples.digest,
+            len(samples),
+            shards=SHARDS if source.share else config.shards,
+            seed=config.seed,
+            weight=weight,
+            present=source.present,
+        )
+    except ValueError as error:
+        raise UserError(f"data.sources.present: {error} (data.shards)") from None
+    return cut.stored_as(samples.layout()) if isinstance(samples, DividedCorpus) else cut
+
+
+def _check_names(given: list[DataSource], sources: list[Source]) -> None:
+    first: dict[str, str] = {}
+    for table, source in zip(given, sources, strict=True):
+        if source.name in first:
+            raise UserError(
+                f"data.sources: {table.path} and {first[source.name]} hold the same sequences (digest begins with "
+                f"{source.name[:NAME_LENGTH]}); keep one of them, with a larger weight"
+            )
+        first[source.name] = table.path

@@ -1,0 +1,124 @@
+"""Splits the Hugging Face datasets behind TorchTitan's loaders by island, then by rank, then by worker process.
+
+TorchTitan splits by rank only. A flat split over all ranks of the run would overlap when islands differ in size, so an
+island's part depends on nothing but its id and the number of islands.
+"""
+
+import logging
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from datasets import Dataset, IterableDataset
+from datasets.distributed import split_dataset_by_node
+from torch.utils.data import get_worker_info
+
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.util.versions import V04
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reader:
+    """One data-parallel rank of one island."""
+
+    rank: int
+    ranks: int
+    island: int = 0
+    islands: int = 1
+
+
+def is_text_loader(config: Any) -> bool:
+    """Whether ``config`` builds TorchTitan 0.3's text loader, or our chat loader, which `partition` can split."""
+    if V04:
+        return False
+    from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
+
+    from torchtitan_diloco.titan.v03.chat import ChatLoader
+
+    return type(config) in (HuggingFaceTextDataLoader.Config, ChatLoader.Config)
+
+
+def sources_of(loader: Any) -> list[Any]:
+    """The loader's TorchTitan datasets, each with a Hugging Face dataset in ``_data``; empty for any other loader."""
+    dataset = getattr(loader, "dataset", None)
+    sources = list(getattr(dataset, "_datasets", [dataset]))
+    known = all(isinstance(getattr(source, "_data", None), Dataset | IterableDataset) for source in sources)
+    return sources if known else []
+
+
+def partition(loader: Any, whole: Any, reader: Reader, section: str) -> None:
+    """Restrict ``loader``, which has not been iterated yet, to the documents of ``reader``.
+
+    Args:
+        whole: The same loader built for a single rank; may be ``loader`` itself.
+        section: "training" or "validation", for messages.
+
+    Raises:
+        UserError: A rank would loop over an empty dataset forever.
+    """
+    workers = loader.num_workers
+    for source, unsplit in zip(sources_of(loader), sources_of(whole), strict=True):
+        part, capacity = part_of(unsplit._data, reader, section, source.infinite)
+        source._data = source._original_data = part
+        workers = min(workers, capacity)
+    if workers < loader.num_workers:  # a worker without data would never yield its batch
+        logger.warning(
+            "%s.dataloader.num_workers: using %d instead of %d, because this rank's data cannot be split further",
+            section,
+            workers,
+            loader.num_workers,
+        )
+        loader.num_workers = workers
+    loader.worker_init_fn = partial(_split_by_worker, loader.worker_init_fn)
+
+
+def part_of(data: Any, reader: Reader, section: str, infinite: bool) -> tuple[Any, int]:
+    """Return the reader's part of a dataset, and the number of workers that can share it. Raises as `partition`."""
+    if not isinstance(data, Dataset):
+        return _split_stream(data, reader)
+    if infinite and len(data) < reader.islands * reader.ranks:
+        raise UserError(
+            f"{section}.dataset_path: {len(data)} document(s) cannot be split among {reader.islands} island(s) "
+            f"of {reader.ranks} data-parallel rank(s); use a larger dataset or fewer ranks"
+        )
+    part = _shard(_shard(data, reader.islands, reader.island), reader.ranks, reader.rank)
+    return part, max(len(part), 1)
+
+
+def _shard(data: Dataset, count: int, index: int) -> Dataset:
+    return split_dataset_by_node(data, index, count) if index < len(data) else data.select([])
+
+
+def _split_stream(data: IterableDataset, reader: Reader) -> tuple[IterableDataset, int]:
+    """The reader's part of a streaming dataset, and the number of workers that can share it."""
+    if data.num_shards < reader.islands:
+        # Too few files: document k goes to island k mod islands. Several workers would each count from their own file.
+        index = reader.rank * reader.islands + reader.island
+        return split_dataset_by_node(data, index, reader.ranks * reader.islands), 1
+    if reader.islands > 1:
+        data = data.shard(reader.islands, reader.island, contiguous=False)
+    files = data.num_shards if data.num_shards % reader.ranks else data.num_shards // reader.ranks
+    return split_dataset_by_node(data, reader.rank, reader.ranks), files
+
+
+def _split_by_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
+    if initialize is not None:
+        initialize(worker)
+    info = get_worker_info()
+    assert info is not None
+    for source in sources_of(info):
+        if isinstance(source._data, Dataset):  # streaming datasets split themselves
+            source._data = source._original_data = _shard(source._data, info.num_workers, worker)
+        source.state_dict = partial(_snapshot, source.state_dict)
+
+
+def _snapshot(state_dict: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """TorchTitan's state refers to live token buffers, which a worker extends before its queue has sent the state.
+
+    Without a copy, a resumed worker may read a document twice.
+    """
+    return deepcopy(state_dict())

@@ -1,0 +1,218 @@
+"""Training with one of TorchTitan's own loaders: the island's part of the data, and its position in checkpoints."""
+
+import logging
+import pickle
+import weakref
+from collections import ChainMap
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from datasets import Dataset
+from torchtitan.components.checkpointer import DATALOADER
+
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.lifecycle.drain import outlast_signals
+from torchtitan_diloco.semi_sync.data.counted import CountedBatches, Parts
+from torchtitan_diloco.titan.api import DATA_PARALLEL, Trainer
+from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.loaders.partition import Reader, partition, sources_of
+from torchtitan_diloco.titan.own_code.classes import class_of, overridden
+from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, V04
+
+logger = logging.getLogger(__name__)
+
+if V04:
+    from torchtitan_diloco.titan.v04 import grain_loader
+else:
+    from torchtitan.components.dataloader import ParallelAwareDataloader
+
+_PARTITION = "partition"
+
+
+def is_splittable(config: Any) -> bool:
+    """Return whether a loader's config says that `partition_training_data` will find its datasets."""
+    if V04:
+        return bool(grain_loader.datasets_of(config))
+    return "__init__" not in overridden(class_of(config)) and isinstance(
+        config, ParallelAwareDataloader.Config
+    )
+
+
+def partition_training_data(trainer: Trainer) -> "RankData | None":
+    """Give the trainer's loader documents that no other reader of the run gets. Call it before loading a checkpoint.
+
+    Returns None for a loader that cannot be split here. Raises UserError if no data is left for this island or one of its
+    ranks.
+    """
+    config, loader = trainer.config, trainer.dataloader
+    island, islands = (config.island.id, config.semi_sync.num_islands) if config.shared_data else (0, 1)
+    if not (grain_loader.datasets_of(config.dataloader) if V04 else sources_of(loader)):
+        is_ours = isinstance(loader, CorpusDataLoader)
+        if islands > 1 and not (is_ours or config.base_notes):  # those say more
+            logger.warning(
+                "%s is a custom loader and must split its data by island itself", type(loader).__name__
+            )
+        return None
+    if island >= islands and not config.semi_sync.traits.standalone:
+        raise UserError(
+            f"island.id: training.dataset is split among islands 0 to {islands - 1}, so island {island} would repeat "
+            "their samples; raise semi_sync.num_islands, use [[data.sources]], or set data.shared = false if every "
+            "island has its own dataset"
+        )
+    mesh = trainer.parallel_dims.get_mesh(DATA_PARALLEL) if trainer.parallel_dims.dp_enabled else None
+    rank, ranks = (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
+    reader = Reader(rank=rank, ranks=ranks, island=island % islands, islands=islands)
+    state = RankData(trainer, reader)
+    if config.checkpoint.enable:
+        trainer.checkpointer.states[DATALOADER] = state
+    return state
+
+
+def _open_part(trainer: Trainer, reader: Reader, loader: Any = None) -> tuple[Any, "PartitionState"]:
+    """Return a loader of the reader's part and its state. ``loader`` is one that TorchTitan has built for that reader."""
+    config = trainer.config
+    if V04:
+        shape = config.training.seq_len, config.training.num_tokens_per_microbatch_per_dp_rank
+        trainer.dataloader.close()
+        loader, sizes = grain_loader.build_loader(
+            config.dataloader, reader, "training", trainer.tokenizer, *shape
+        )
+        return loader, PartitionState(grain_loader.GrainState(loader, reader), reader, sizes)
+    build = partial(
+        config.dataloader.build,
+        tokenizer=trainer.tokenizer,
+        seq_len=config.training.seq_len,
+        local_batch_size=trainer.dataloader.batch_size,
+    )
+    if loader is None:
+        loader = build(dp_world_size=reader.ranks, dp_rank=reader.rank)
+        outlast_signals(loader)
+    whole = build(dp_world_size=1, dp_rank=0) if reader.ranks > 1 else loader
+    partition(loader, whole, reader, "training")
+    return loader, PartitionState(loader, reader)
+
+
+class RankData:
+    """The parts of the island's data that this rank reads, with their checkpoint state.
+
+    The island's first job makes one part for each rank. A position counts only within its part, so later jobs keep those
+    parts, whatever their size. With fewer ranks, a rank reads several parts in turn. With more, several ranks read the
+    same part, and each keeps only its share of the batches.
+    """
+
+    def __init__(self, trainer: Trainer, reader: Reader) -> None:
+        self._trainer: Trainer = weakref.proxy(trainer)
+        self._reader = reader
+        self._count = reader.ranks  # of the island's parts
+        self._parts: list[tuple[Any, Any]] = [_open_part(trainer, reader, trainer.dataloader)]
+        trainer.dataloader = self._parts[0][0]
+
+    def keep_parts(self, keys: Iterable[str]) -> bool:
+        """Take the parts of the checkpoint that has these flat keys, before it is loaded. Return whether to load them."""
+        reader = self._reader
+        count = sum(key.startswith(f"{DATALOADER}.dp_rank_") for key in keys)
+        if count in (0, reader.ranks):
+            return True
+        self._count = count
+        numbers = range(reader.rank % count, count, reader.ranks)
+        self._parts = [_open_part(self._trainer, replace(reader, rank=n, ranks=count)) for n in numbers]
+        self._trainer.dataloader = self
+        if reader.rank == 0:
+            logger.warning(
+                "%d data-parallel rank(s) continue the %d part(s) of training.dataset that the checkpoint has; "
+                "see docs/reference/lighthouse.md#another-number-of-ranks",
+                reader.ranks,
+                count,
+            )
+        return True
+
+    def __iter__(self) -> Iterator[Any]:
+        batches = CountedBatches(self._reader.island, is_strict=False)
+        batches.open(self.parts())
+        return iter(batches)
+
+    def parts(self) -> Parts:
+        reader = self._reader
+        numbers = range(reader.rank % self._count, self._count, reader.ranks)
+        loaders = [loader for loader, _ in self._parts]
+        return Parts(
+            loaders=dict(zip(numbers, loaders, strict=True)),
+            count=self._count,
+            rank=reader.rank,
+            ranks=reader.ranks,
+            islands=reader.islands,
+            workers=self._workers(),
+        )
+
+    def _workers(self) -> int:
+        """Return the configured number, which all ranks share. A rank with little data may use fewer."""
+        return int(getattr(self._trainer.config.dataloader, "num_workers", 0))
+
+    @property
+    def has_state(self) -> bool:
+        """Whether every part of this rank has taken the position in a checkpoint."""
+        return all(state.is_restored for _, state in self._parts)
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(ChainMap(*(state.state_dict() for _, state in self._parts)))
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        for _, state in self._parts:
+            state.load_state_dict(state_dict)
+
+    def close(self) -> None:
+        """Close the loaders. Only TorchTitan 0.4 calls this."""
+        for loader, _ in self._parts:
+            loader.close()
+
+
+class PartitionState:
+    """A loader's checkpoint state, labelled with the partition in which its position counts.
+
+    The label is inside the rank's pickled state, so the checkpoint has the same keys as one of TorchTitan's.
+    """
+
+    def __init__(self, loader: Any, reader: Reader, sizes: list[int] | None = None) -> None:
+        self._loader, self._key = loader, f"dp_rank_{reader.rank}"
+        self.is_restored = False
+        parts = [source._data for source in sources_of(loader)]
+        self._label = {
+            "island.id": reader.island,
+            "semi_sync.num_islands": reader.islands,
+            "training.dataloader.num_workers": loader.num_workers,
+            "the size of training.dataset": sizes
+            or [len(p) if isinstance(p, Dataset) else p.num_shards for p in parts],
+        }
+        # A state without a label was split by rank only.
+        self._unlabelled = self._label | {"island.id": 0, "semi_sync.num_islands": 1}
+        if loader.num_workers > 1 and any(isinstance(part, Dataset) for part in parts):
+            self._unlabelled["training.dataloader.num_workers"] = 1
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = self._loader.state_dict()
+        state[self._key] = pickle.dumps(pickle.loads(state[self._key]) | {_PARTITION: self._label})  # noqa: S301
+        return state
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore the position, or warn that it is one in another partition.
+
+        Raises UserError for another TorchTitan version.
+        """
+        position = pickle.loads(state_dict[self._key])  # noqa: S301  (TorchTitan unpickles the same bytes)
+        if ("grain" in position) != V04:
+            version, install = ("0.3", INSTALL_03) if V04 else ("0.4 or later", INSTALL_04)
+            raise UserError(
+                f"training.dataset: only TorchTitan {version} can resume the checkpoint's data position; run `{install}`, "
+                'or set checkpoint.exclude_from_loading = ["dataloader"] to read the data from its beginning'
+            )
+        saved = position.pop(_PARTITION, self._unlabelled)
+        if changed := [name for name, value in self._label.items() if saved.get(name) != value]:
+            logger.warning(
+                "the checkpoint's data was split differently (%s); this island reads its part from the beginning",
+                ", ".join(changed),
+            )
+            return
+        self._loader.load_state_dict(state_dict | {self._key: pickle.dumps(position)})
+        self.is_restored = True

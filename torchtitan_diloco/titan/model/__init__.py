@@ -1,0 +1,1 @@
+"""Build, describe and score TorchTitan's models."""

@@ -1,0 +1,214 @@
+"""Score fixed tokens with fixed weights in the user's model, so that islands can compare what their code computes.
+
+The model is built apart from the trainer's, unsharded and uncompiled. So the result depends on no parallelism, batch size
+or checkpoint, and training is not disturbed. Its matrices overlap in memory, so a model of any depth fits on one device.
+"""
+
+import gc
+import hashlib
+import json
+import logging
+import math
+import os
+import warnings
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+import torch
+from torch import nn
+from torchtitan.distributed import utils as dist_utils
+from torchtitan.tools import utils
+
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.island.tensors import model_tensors
+from torchtitan_diloco.outer.model_outputs import SETTING, ModelOutputs, distance
+from torchtitan_diloco.titan.model.build import build_model
+from torchtitan_diloco.titan.model.scoring import whole_logits
+from torchtitan_diloco.titan.model.spec import shared_base
+from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+from torchtitan_diloco.util.versions import V04
+
+if V04:
+    from torchtitan.quantization.utils import has_quantization
+else:
+    from torchtitan.components.quantization.utils import has_quantization
+
+logger = logging.getLogger(__name__)
+
+RECIPE = 1
+"""Raise this with any change of the weights or the tokens, because a hub stores its run's outputs."""
+PRECISIONS: tuple[Literal["float32", "bfloat16"], ...] = ("float32", "bfloat16")
+SEQUENCES = 4
+LENGTH = 32
+PERIOD = 1_000_003
+"""The weights repeat after this many values. It is a prime, so that the rows of a matrix do not."""
+OFFSETS = 1024
+ALIGNMENT = 64
+"""Each matrix begins at one of ``OFFSETS`` multiples of this many elements, since kernels need aligned addresses."""
+ASSUMED_NOISE = 0.05
+"""For a model that runs in only one precision: the noise, as a share of the standard deviation of the losses."""
+
+
+class Pass(NamedTuple):
+    """The result of `score`, with the fields of `ModelOutputs`."""
+
+    inputs: str
+    losses: list[float]
+
+
+def as_settings(config: IslandTrainerConfig) -> dict[str, ModelOutputs]:
+    """Return the outputs as a setting that islands compare, if the island shares a run and has code of the user's."""
+    if not config.base_notes or config.semi_sync.traits.standalone:
+        return {}
+    run = msgspec.convert(config.recorded_settings, RunConfig)
+    outputs = measure(replace(run, base_calls=config.base_calls))
+    return {SETTING: outputs} if outputs else {}
+
+
+def measure(run: RunConfig) -> ModelOutputs | None:
+    """Score the tokens in float32 and in bfloat16. Return None, with a warning, if the model runs in neither."""
+    passes = []
+    problem = ""
+    base = None
+    for seed, precision in enumerate(PRECISIONS):
+        training = replace(run.training, mixed_precision_param=precision)
+        try:
+            with _apart(seed) as device:
+                base = base or shared_base(run)
+                passes.append(score(replace(run, training=training), device, base))
+        except Exception as error:  # noqa: BLE001  (the user's code can raise anything)
+            problem = f"{type(error).__name__}: {error}".splitlines()[0]
+    if not passes:
+        if os.environ.get("RANK", "0") == "0":
+            logger.warning(
+                "job.base: the model does not run apart from the trainer (%s), so islands cannot compare what it "
+                "computes; use the same version of its code at all sites",
+                problem,
+            )
+        return None
+    inputs, losses = passes[0]
+    noise = distance(losses, passes[-1].losses)
+    if len(passes) == 1:
+        noise = ASSUMED_NOISE * float(torch.tensor(losses).std())
+    return ModelOutputs(inputs=inputs, losses=[round(loss, 4) for loss in losses], noise=round(noise, 5))
+
+
+@contextmanager
+def _apart(seed: int) -> Iterator[torch.device]:
+    """Yield the rank's device, and leave no trace in the random numbers, the compiler's caches or the log.
+
+    Each pass has its own ``seed``, so that whatever the model draws at random counts as noise.
+    """
+    device = torch.device(utils.device_type)
+    if device.type != "cpu":
+        device = torch.device(device.type, int(os.environ.get("LOCAL_RANK", "0")))
+        utils.device_module.set_device(device)
+    level = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        with (
+            torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type),
+            torch.compiler.set_stance("force_eager"),
+            warnings.catch_warnings(action="ignore"),
+            torch.no_grad(),
+            _without_meshes(),
+        ):
+            torch.default_generator.manual_seed(seed)
+            if device.type != "cpu":
+                utils.device_module.manual_seed(seed)
+            yield device
+    finally:
+        logging.disable(level)
+        if device.type != "cpu":
+            gc.collect()
+            utils.device_module.empty_cache()
+
+
+@contextmanager
+def _without_meshes() -> Iterator[None]:
+    """Turn off the annotations of TorchTitan 0.3's default backend, which need the trainer's meshes."""
+    if V04:
+        yield
+        return
+    backend = dist_utils.get_spmd_backend()
+    dist_utils.set_spmd_backend("partial_dtensor")
+    try:
+        yield
+    finally:
+        dist_utils.set_spmd_backend(backend)
+
+
+def score(run: RunConfig, device: torch.device, base: Any = None) -> Pass:
+    """Score the tokens once, in the precision of ``run``. Call without autograd."""
+    _, architecture, model = build_model(run, to_run=True, keeps_precision=True, base=base)
+    _fill(model, device)
+    model.eval()
+    length = min(LENGTH, run.training.seq_len)
+    ids = [_number(f"token {n}") % architecture.vocab_size for n in range(SEQUENCES * (length + 1))]
+    tokens = torch.tensor(ids, device=device).view(SEQUENCES, length + 1)
+    positions = torch.arange(length, device=device).repeat(SEQUENCES, 1)
+    logits = whole_logits(model, architecture, tokens[:, :-1].contiguous(), positions)
+    labels = tokens[:, 1:].flatten()
+    losses = nn.functional.cross_entropy(logits.flatten(0, 1).float(), labels, reduction="none")
+    if not losses.isfinite().all():
+        raise FloatingPointError("its loss is not finite")
+    shapes = sorted((name, list(tensor.shape)) for name, tensor in model_tensors([model]))
+    # Float8 at one site is a choice of precision, but it moves the losses further than bfloat16.
+    described = [RECIPE, length, shapes, has_quantization(architecture)]
+    inputs = hashlib.sha256(json.dumps(described).encode()).hexdigest()[:16]
+    return Pass(inputs, losses.tolist())
+
+
+def _fill(model: nn.Module, device: torch.device) -> None:
+    """Move a model from the meta device to ``device``, with weights that depend only on their names and shapes."""
+    pools = _share_memory(model, device)
+    model.init_weights(buffer_device=None)  # type: ignore[operator]  # also ties weights and fills the RoPE cache
+    # No random number generator gives the same values on all devices and in all versions.
+    octets = bytearray(hashlib.shake_128(b"weights").digest(PERIOD))
+    pattern = (torch.frombuffer(octets, dtype=torch.uint8).to(device) - 127.5) / 64  # exact in bfloat16
+    for (scale, _), pool in pools.items():
+        scaled = pattern * scale
+        for chunk in pool.split(PERIOD):
+            chunk.copy_(scaled[: len(chunk)])
+    for name, tensor in model_tensors([model]):
+        is_buffer = not isinstance(tensor, nn.Parameter)
+        if is_buffer or tensor.ndim < 2:
+            indices = torch.arange(tensor.numel(), device=device) + _number(name) % PERIOD
+            values = pattern[indices % PERIOD].view(tensor.shape)
+            tensor.copy_(1 + values / 16 if is_buffer else values)  # a running variance must be positive
+
+
+def _share_memory(model: nn.Module, device: torch.device) -> dict[tuple[float, torch.dtype], torch.Tensor]:
+    """Allocate the model's tensors. Matrices of one scale and dtype become views of one pool. Return the pools."""
+    matrices = defaultdict(list)
+    for prefix, module in model.named_modules():
+        for name, parameter in module.named_parameters(recurse=False):
+            if parameter.ndim >= 2:
+                key = _scale(module, parameter), parameter.dtype
+                matrices[key].append((module, name, parameter, _number(f"{prefix}.{name}")))
+                setattr(module, name, None)
+    model.to_empty(device=device)
+    pools = {}
+    for (scale, dtype), members in matrices.items():
+        largest = max(parameter.numel() for _, _, parameter, _ in members)
+        pool = torch.empty(largest + OFFSETS * ALIGNMENT, dtype=dtype, device=device)
+        pools[scale, dtype] = pool
+        for module, name, parameter, number in members:
+            view = pool.narrow(0, number % OFFSETS * ALIGNMENT, parameter.numel())
+            setattr(module, name, nn.Parameter(view.view(parameter.shape)))
+    return pools
+
+
+def _scale(module: nn.Module, matrix: torch.Tensor) -> float:
+    """Return a power of two that keeps the activations near 1, so that every part of the model affects the loss."""
+    if isinstance(module, nn.Embedding):
+        return 1.0
+    return 2.0 ** -math.ceil(math.log2(matrix.shape[-1]) / 2)
+
+
+def _number(text: str) -> int:
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])

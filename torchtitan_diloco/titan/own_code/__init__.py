@@ -1,0 +1,1 @@
+"""Keep the user's own config function and classes in an island."""

@@ -1,0 +1,1 @@
+"""The checks of a run's file and of its machines, which all commands share."""

@@ -1,0 +1,141 @@
+"""Check the files that a run reads: whether they are here, whole and large enough, and held out where they should be."""
+
+import glob
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.config.parsing.expansion import Unexpanded, island_paths, unexpanded
+from torchtitan_diloco.config.parsing.islands import island_configs
+from torchtitan_diloco.config.schema.own_tokenizer import lacks_tokenizer_files
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.config.validation.held_out import HOLD_OUT, NOT_HELD_OUT
+from torchtitan_diloco.data.divided.index import PARTS, is_divided, part_folder
+from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest, verify_sizes
+from torchtitan_diloco.data.reading.corpus_size import require_batch
+from torchtitan_diloco.errors import Finding, UserError
+
+_BRING = "copy it here, or correct the path"
+_SMALL_BYTES = 8 << 20
+"""Conversations of this size are encoded in seconds."""
+
+
+def absent_paths(config: RunConfig) -> Iterator[Finding]:
+    """Yield a warning for each missing local path and incomplete corpus. URLs are not checked."""
+    yield from map(Finding.of, unexpanded(config, island_paths(config)))
+    try:
+        if not (isinstance(config.model.hf_assets_path, Unexpanded) or lacks_tokenizer_files(config)):
+            tokenizer_folder(config.model.hf_assets_path)
+    except UserError as e:
+        yield Finding(str(e), _BRING)
+    for i, source in enumerate(config.data.sources):
+        if not source.weight:  # the run's checkpoints may stand in for it
+            continue
+        made_from = source.prepare_from
+        found = made_from.startswith(("bundled:", "hf:")) or any(glob.iglob(made_from, recursive=True))
+        if made_from and not found and _absent(made_from) and _absent(source.path):
+            yield Finding(f'data.sources[{i}].prepare_from: "{made_from}" does not exist', _BRING)
+        elif not made_from and _absent(source.path):
+            yield from _absent_corpus(source.path, f"data.sources[{i}].path")
+        elif os.path.isfile(Path(source.path, FILE_NAME)):
+            try:
+                verify_sizes(source.path, setting=f"data.sources[{i}].path")
+            except UserError as error:  # as with an absent corpus, a copy may be under way
+                yield Finding.of(error)
+    for key, path in (
+        ("checkpoint.initial_load_path", config.checkpoint.initial_load_path),
+        ("training.dataset_path", None if config.data.sources else config.training.dataset_path),
+        ("parallelism.pipeline_parallel_schedule_csv", config.parallelism.pipeline_parallel_schedule_csv),
+    ):
+        if path and "://" not in path and _absent(path):
+            yield Finding(f'{key}: "{path}" does not exist', _BRING)
+
+
+def _absent_corpus(path: str, key: str) -> Iterator[Finding]:
+    """A Megatron prefix or a pattern names files without being one."""
+    from torchtitan_diloco.data.tokens.listing import is_present, is_token_source  # slow: imports NumPy
+
+    if not is_token_source(path):
+        yield Finding(f'{key}: folder "{path}" does not exist', "make it with `data prepare`")
+    elif not is_present(path):
+        yield Finding(f'{key}: "{path}" does not exist', _BRING)
+
+
+def _absent(path: str) -> bool:
+    try:
+        return not isinstance(path, Unexpanded) and not resolve(path).exists()
+    except (OSError, ValueError, UserError):
+        return True
+
+
+def require_full_batches(config: RunConfig, ranks: int, sequences: int) -> None:
+    """Raise UserError unless an island's share of the sources' ``sequences`` fills a batch of all its ranks."""
+    layout = config.parallelism
+    per_replica = (
+        layout.tensor_parallel_degree * layout.pipeline_parallel_degree * layout.context_parallel_degree
+    )
+    require_batch(
+        path=", ".join(config.data.paths),
+        sequences=sequences,
+        seq_len=config.training.seq_len,
+        num_islands=config.semi_sync.num_islands,
+        dp_ranks=max(1, ranks // per_replica),
+        local_batch_size=config.training.local_batch_size,
+    )
+
+
+def require_conversations(config: RunConfig, *, is_launch: bool) -> None:
+    """Check an island's files of conversations, and log those that are too long. Raises UserError.
+
+    Only a launch requires that the files are here, and takes the time to encode a large one.
+    """
+    if not (config.training.dataset_path or config.validation.dataset_path):
+        return
+    from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer  # slow: imports NumPy
+    from torchtitan_diloco.data.reading.chat import EARLIER, Conversations, chat_files
+
+    if config.training.chat_encoding == EARLIER:  # that encoding needs TorchTitan, so the islands check
+        return
+    for file in chat_files(config):
+        if is_launch or (_is_small(file.path) and _has_tokenizer(config)):
+            tokenizer = open_tokenizer(tokenizer_folder(config.model.hf_assets_path))
+            Conversations(file, tokenizer, config.training.seq_len)
+
+
+def _is_small(path: str) -> bool:
+    return os.path.isfile(resolve(path)) and resolve(path).stat().st_size <= _SMALL_BYTES
+
+
+def _has_tokenizer(config: RunConfig) -> bool:
+    return os.access(resolve(config.model.hf_assets_path) / "tokenizer.json", os.R_OK)
+
+
+def overlap_warnings(config: RunConfig, corpus: str, setting: str) -> list[Finding]:
+    """Return a warning for each source that is ``corpus``, is a copy of it, or has an input file in common with it."""
+    marks = _marks(corpus)
+    paths = dict.fromkeys(source.path for own in island_configs(config) for source in own.data.sources)
+    return [
+        Finding(f"{setting}: {corpus} holds data of the training source {path}, {NOT_HELD_OUT}", HOLD_OUT)
+        for path in paths
+        if marks & _marks(path)
+    ]
+
+
+def _marks(corpus: str) -> set[str]:
+    """Identify a corpus by its path and, if it is on this machine, by its contents and input files."""
+    from torchtitan_diloco.data.tokens.listing import find_files, is_token_source  # slow: imports NumPy
+
+    marks = set()
+    with suppress(UserError, OSError, ValueError):  # the corpus is elsewhere, or other checks report it
+        marks.add(os.path.realpath(corpus).removesuffix(".bin").removesuffix(".idx"))
+        if is_divided(corpus):
+            return marks.union(*(_marks(str(part_folder(corpus, number))) for number in range(PARTS)))
+        if is_token_source(corpus):
+            return marks | {os.path.realpath(file) for file in find_files(corpus)}
+        manifest = load_manifest(corpus)
+        marks.add(manifest.content_sha256)
+        marks |= {f"{file.sha256} {manifest.text_key}" for file in manifest.sources if file.bytes}
+    return marks

@@ -1,0 +1,231 @@
+"""Check the hub's reachability, certificate and authentication with one read-only request."""
+
+import os
+import time
+from collections.abc import Iterator, Mapping
+from email.utils import parsedate_to_datetime
+from typing import Any
+from urllib.parse import urlsplit
+
+import httpx
+
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import Finding, UserError, error_chain
+from torchtitan_diloco.net.http.client import EPOCH, INCARNATION, ISLAND, RUN, as_header, make_client
+from torchtitan_diloco.net.http.hub_auth import HubAuth, token_remedy
+from torchtitan_diloco.net.http.tls import client_context, distrust
+from torchtitan_diloco.net.hub_protocol import Problem
+from torchtitan_diloco.net.tokens import TokenFile
+from torchtitan_diloco.util.listening import port_of
+from torchtitan_diloco.workflows.check.preflight.connections import ANSWER_S, CONNECT_S, why
+from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look
+
+NOT_REACHED = "not reached"
+SKEW_S = 60.0
+"""Tolerated clock skew. The hub reports whole seconds."""
+
+
+class Stages:
+    """httpx trace callback that records how far a connection got."""
+
+    def __init__(self) -> None:
+        self.dialled = ""
+        self.connected = self.encrypted = False
+
+    def __call__(self, event: str, info: Mapping[str, Any]) -> None:
+        if event.endswith("connect_tcp.started"):
+            self.dialled = f"{info['host']}:{info['port']}"
+        self.connected |= event.endswith("connect_tcp.complete")
+        self.encrypted |= event.endswith("start_tls.complete")
+
+
+def hub_probes(config: RunConfig) -> list[Probe]:
+    urls = list(dict.fromkeys(config.transport.urls))
+    if not urls:
+        remedy = "start a hub with `torchtitan-diloco hub serve FILE.toml` and give its address"
+        empty = Row("hub", "out", "", "fail", "transport.urls is empty", remedy)
+        return [Probe("hub", "out", "", remedy, lambda until: [empty])]
+
+    def all_of_them(until: float) -> list[Row]:
+        began = time.monotonic()
+        found = look([_probe(config, url) for url in urls], until, began)
+        each = [[row for row in found if row.place == url] for url in urls]
+        usable = any(all(row.outcome == "ok" for row in rows) for rows in each)
+        # All addresses lead to the same hub, so one working address is enough.
+        return [
+            Row(
+                r.name,
+                r.way,
+                r.place,
+                "warn" if usable and r.outcome == "fail" else r.outcome,
+                r.seen,
+                r.remedy,
+            )
+            for rows in each
+            for r in rows
+        ]
+
+    return [Probe("hub", "out", urls[0], "", all_of_them)]
+
+
+def _probe(config: RunConfig, url: str) -> Probe:
+    parts = urlsplit(url)
+    port = port_of(parts)
+    remedy = (
+        f"open outgoing TCP to {parts.hostname}:{port} at this site's firewall and incoming at the hub's, set HTTPS_PROXY "
+        "if the site has a proxy, or start the hub (`torchtitan-diloco hub serve`)"
+    )
+    return Probe("hub", "out", url, remedy, lambda until: _check_hub(config, url, remedy))
+
+
+def _check_hub(config: RunConfig, url: str, remedy: str) -> list[Row]:
+    transport, stages = config.transport, Stages()
+    headers = {
+        RUN: as_header(config.job.name),
+        ISLAND: str(config.island.id),
+        INCARNATION: f"preflight-{os.getpid()}",
+    }
+    secret: Finding | None = None
+    auth: HubAuth | None = None
+    try:
+        auth = HubAuth(TokenFile(transport.token_file), [url])
+    except UserError as error:
+        secret = Finding.of(error)
+    timeout = httpx.Timeout(ANSWER_S, connect=CONNECT_S)
+    answer: httpx.Response | None = None
+    failure: httpx.TransportError | None = None
+    with make_client([url], headers, client_context(transport.ca_file), 1, timeout, auth=auth) as client:
+        try:
+            # The hub validates token and run before it rejects this member as unknown.
+            answer = client.get(f"{url}/slots/0/outcome", params={"wait": 0}, extensions={"trace": stages})
+        except httpx.TransportError as error:
+            failure = error
+    return list(_rows(config, url, remedy, stages, answer, failure, secret))
+
+
+def _rows(
+    config: RunConfig, url: str, remedy: str, stages: Stages, answer: httpx.Response | None,
+    failure: httpx.TransportError | None, secret: Finding | None,
+) -> list[Row]:  # fmt: skip
+    secure = urlsplit(url).scheme == "https"
+    host = urlsplit(url).hostname
+    beside = (
+        ""
+        if stages.dialled.rpartition(":")[0].strip("[]") in ("", host)
+        else f" via the proxy at {stages.dialled}"
+    )
+    untrusted = distrust(failure, url, config.transport.ca_file)
+    cut_in_tls = secure and stages.connected and not stages.encrypted and failure is not None
+    names = ["hub", *(["hub: certificate"] if secure else []), "hub: token and run"]
+    rows: list[Row] = []
+
+    def add_row(outcome: str, seen: str, remedy: str = "") -> list[Row]:
+        rows.append(Row(names[len(rows)], "out", url, outcome, seen, remedy))  # type: ignore[arg-type]
+        return rows
+
+    def give_up() -> list[Row]:
+        while len(rows) < len(names):
+            add_row("warn", NOT_REACHED)
+        return rows
+
+    if isinstance(failure, httpx.ProxyError):
+        add_row(
+            "fail",
+            f"{beside.strip()}: {failure}",
+            "have the site's proxy let this address through, or name it in NO_PROXY",
+        )
+        return give_up()
+    if failure is not None and not stages.connected:
+        cause = (
+            "no answer: packets are dropped in transit"
+            if isinstance(failure, httpx.TimeoutException)
+            else _cause(failure)
+        )
+        correct = "correct the proxy in HTTPS_PROXY, HTTP_PROXY or ALL_PROXY, or name the hub in NO_PROXY"
+        add_row("fail", f"{cause}{beside}", correct if beside else remedy)
+        return give_up()
+    add_row("ok", f"connected{beside}")
+    if untrusted is not None:
+        finding = Finding.of(untrusted)
+        add_row("fail", finding.message, finding.remedy)
+        return give_up()
+    if cut_in_tls and failure is not None:
+        silent = isinstance(failure, httpx.TimeoutException)
+        seen = (
+            "the server accepts the connection but does not answer"
+            if silent
+            else f"no TLS: {_cause(failure)}"
+        )
+        add_row(
+            "fail",
+            seen,
+            "check that a hub with hub.cert listens there (otherwise use http://) and that no firewall blocks TLS",
+        )
+        return give_up()
+    if secure:
+        add_row("ok", f"verified against {config.transport.ca_file or 'the system CA store'}")
+    if failure is not None or answer is None:
+        silent = isinstance(failure, httpx.TimeoutException)
+        seen = (
+            "the server accepts the connection but does not answer"
+            if silent or failure is None
+            else _cause(failure)
+        )
+        scheme = "" if secure else "; if it has a certificate, write https://"
+        return add_row("fail", seen, f"check that the hub is running and listening at this address{scheme}")
+    add_row(*_admission(config, answer, secret))
+    return [*rows, *_clock(url, answer)]
+
+
+def _clock(url: str, answer: httpx.Response) -> Iterator[Row]:
+    """Yield a warning if this machine's clock differs from the hub's."""
+    try:
+        ahead = time.time() - parsedate_to_datetime(answer.headers["date"]).timestamp()
+    except (KeyError, ValueError):
+        return
+    if abs(ahead) > SKEW_S:
+        seen = f"this machine's clock is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the hub's"
+        remedy = "synchronize the clocks: certificate validation and event ordering depend on them"
+        yield Row("hub: clock", "here", url, "warn", seen, remedy)
+
+
+def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None) -> tuple[str, str, str]:
+    """Interpret the hub's response as (outcome, observation, remedy)."""
+    if not answer.headers.get(EPOCH, "").isdigit():
+        return (
+            "fail",
+            f"it answers {answer.status_code} and is not a hub",
+            "correct transport.urls, or start the hub there",
+        )
+    try:
+        problem = Problem.from_json(answer.json())
+    except ValueError:
+        return (
+            "fail",
+            f"it answers {answer.status_code} without a reason",
+            "use the same version here and at the hub",
+        )
+    if secret:
+        return "fail", secret.message, secret.remedy
+    if mismatch := problem.mismatch(here=f"island {config.island.id}", there="the hub"):
+        return "fail", str(mismatch), "install the same release at all sites and on the hub"
+    kind = problem.kind
+    reason = str(problem.error)
+    if kind == "stranger":
+        return "ok", f"island {config.island.id} of run {config.job.name} is accepted", ""
+    if kind == "forbidden":
+        remedy = token_remedy(config.transport.token_file, config.island.id)
+        return "fail", reason, remedy
+    if kind == "other_run":
+        return "fail", f"{reason}, and job.name is {config.job.name}", "use the hub's job.name"
+    return (
+        "fail",
+        reason,
+        "wait, and try again" if kind == "busy" else "use the same version here and at the hub",
+    )
+
+
+def _cause(error: BaseException) -> str:
+    """Describe the OS error at the root of the exception chain."""
+    *_, root = error_chain(error)
+    return why(root)

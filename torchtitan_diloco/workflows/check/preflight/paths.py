@@ -1,0 +1,162 @@
+"""Check from this machine that a run's inputs exist and its output folder is writable."""
+
+import contextlib
+import os
+from functools import partial
+from pathlib import Path
+from tempfile import mkstemp
+
+from torchtitan_diloco.assets import PREFIX
+from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.catalog import own_component
+from torchtitan_diloco.config.schema.own_tokenizer import lacks_tokenizer_files
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
+from torchtitan_diloco.config.stored_defaults import resumed_record
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.errors import os_reason
+from torchtitan_diloco.util.paths import nearest_there
+from torchtitan_diloco.util.units import size
+from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row
+
+BRING = "copy it here (`torchtitan-diloco data push`), or correct the path"
+
+
+def place_probes(config: RunConfig) -> list[Probe]:
+    """Build the path probes for the island configured by ``config``."""
+    probes = [] if lacks_tokenizer_files(config) else [_tokenizer(config)]
+    probes += [_corpus(config, i) for i in range(len(config.data.sources))]
+    # Only the user's own loader knows what its dataset and its path mean.
+    is_known = not (config.data.sources or own_component(config, "dataloader"))
+    for build, path in (
+        (partial(_initial_checkpoint, config), config.checkpoint.initial_load_path),
+        (_dataset_files, config.training.dataset_path if is_known else None),
+    ):
+        if path and "://" not in path and not path.startswith(PREFIX):
+            probes.append(build(path))
+    if is_known and not config.training.dataset_path and is_dataset(config.training.dataset):
+        probes.append(_dataset(config.training.dataset))
+    return [*probes, _run_folder(config)]
+
+
+def why_not_written(folder: Path) -> str:
+    """Write, sync and rename a test file as a run does. Return the failure reason, or "" on success."""
+    made = name = None
+    try:
+        descriptor, made = mkstemp(
+            prefix=".preflight-", dir=folder
+        )  # other nodes try this at the same moment
+        with open(descriptor, "wb") as file:
+            file.write(b"preflight\n")
+            file.flush()
+            os.fsync(file.fileno())
+        name = f"{made}.renamed"
+        os.replace(made, name)
+        return "" if Path(name).read_bytes() == b"preflight\n" else "a test file was corrupted when read back"
+    except OSError as error:
+        return f"cannot be written: {os_reason(error).lower()}"
+    finally:
+        for path in filter(None, (made, name)):
+            with contextlib.suppress(OSError):
+                os.unlink(path)
+
+
+def _tokenizer(config: RunConfig) -> Probe:
+    path = config.model.hf_assets_path
+
+    def look(until: float) -> list[Row]:
+        tokenizer_folder(path)
+        return [probe.row("ok", "found")]
+
+    probe = Probe("tokenizer", "here", path, BRING, look)
+    return probe
+
+
+def _corpus(config: RunConfig, number: int) -> Probe:
+    """Check a corpus by file sizes only; reading its contents would take too long."""
+    source, setting = config.data.sources[number], f"data.sources[{number}].path"
+
+    def look(until: float) -> list[Row]:
+        # Import within the probe's time limit: imports can be slow on a shared file system.
+        from torchtitan_diloco.data.divided.parts import checked_parts
+        from torchtitan_diloco.data.manifest import verify_sizes
+        from torchtitan_diloco.data.preparing.compatibility import check_fits
+        from torchtitan_diloco.data.reading.checks import is_retired
+        from torchtitan_diloco.data.tokens.listing import reads_token_files
+        from torchtitan_diloco.data.tokens.source import TokenSource
+
+        if is_retired(config, source):
+            return [probe.row("ok", "its weight is 0, so its files are not needed")]
+        path = Path(source.path)
+        if source.share:
+            parts = checked_parts(path, source.share, setting)
+            return [probe.row("ok", f"the {len(parts)} parts of its share, no missing or foreign files")]
+        if reads_token_files(source):
+            files = TokenSource(path, setting).describe()
+            tokens = sum(file.tokens for file in files)
+            return [probe.row("ok", f"{tokens} tokens in {len(files)} file(s), none truncated")]
+        if source.prepare_from and not path.exists():
+            seen = f"the first job prepares it from {source.prepare_from}, while its GPUs wait"
+            return [probe.row("warn", seen, "run `torchtitan-diloco data prepare` first")]
+        manifest = verify_sizes(path, setting=setting)
+        check_fits(manifest, path, config.model.hf_assets_path, config.training.seq_len)
+        nbytes = size(sum(record.bytes for record in manifest.files))
+        return [probe.row("ok", f"{nbytes}, no truncated files; digest {manifest.digest[:12]}")]
+
+    probe = Probe("corpus", "here", source.path, BRING, look)
+    return probe
+
+
+def _dataset(name: str) -> Probe:
+    """Check the dataset of TorchTitan's own loader, which is used when no corpus is configured."""
+    remedy = "name a corpus in [[data.sources]], made with `torchtitan-diloco data prepare`"
+
+    def look(until: float) -> list[Row]:
+        if name.lower() != "c4_test":
+            return [probe.row("warn", "it is downloaded while the island trains")]
+        there = Path(TEST_SET).exists()
+        return [probe.row("ok" if there else "fail", "found" if there else f"no {TEST_SET} is here")]
+
+    probe = Probe("dataset", "here", name, remedy, look)
+    return probe
+
+
+def _initial_checkpoint(config: RunConfig, path: str) -> Probe:
+    """Look for the files only, since every node does so. The findings on the first node read their headers."""
+
+    def look(until: float) -> list[Row]:
+        from torchtitan_diloco.titan.checkpoint.weight_files import require_checkpoint
+
+        if resumed_record(config):
+            return [probe.row("ok", "not needed, since the island has its own checkpoint")]
+        if not os.path.exists(path):
+            return [probe.row("fail", "not found")]
+        require_checkpoint(Path(path), config.checkpoint.initial_load_in_hf)
+        return [probe.row("ok", "found")]
+
+    probe = Probe("initial checkpoint", "here", path, BRING, look)
+    return probe
+
+
+def _dataset_files(path: str) -> Probe:
+    def look(until: float) -> list[Row]:
+        there = Path(path).exists()
+        return [probe.row("ok" if there else "fail", "found" if there else "not found")]
+
+    probe = Probe("dataset", "here", path, BRING, look)
+    return probe
+
+
+def _run_folder(config: RunConfig) -> Probe:
+    folder = island_folder(config)
+    remedy = (
+        "set job.dump_folder to a folder that this account may write, and that all nodes of the island see"
+    )
+
+    def look(until: float) -> list[Row]:
+        there = nearest_there(folder)
+        problem = why_not_written(there) if there.is_dir() else f"{there} is a file"
+        return [probe.row("fail", problem)] if problem else [probe.row("ok", "files can be written there")]
+
+    probe = Probe("run folder", "here", str(folder), remedy, look)
+    return probe

@@ -1,0 +1,374 @@
+"""Compare a file with the run that has begun, by the rules that a job would meet after its queue.
+
+The hub's state speaks for the whole run. A checkpoint speaks only for its island, because the other islands may have
+changed their settings since. What cannot be read or reached here is left to the job.
+"""
+
+import json
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config.cooldown import with_cooldown
+from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
+from torchtitan_diloco.config.parsing.islands import island_configs
+from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.schema.own_tokenizer import run_tokenizer_digest
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.stored_defaults import resumed_checkpoint
+from torchtitan_diloco.config.validation.consistency import (
+    agreed_settings,
+    corpus_agreement,
+    must_agree,
+)
+from torchtitan_diloco.data.divided.index import SHARDS
+from torchtitan_diloco.data.manifest import load_manifest
+from torchtitan_diloco.data.reading.held_out import split
+from torchtitan_diloco.data.reading.run_sources import (
+    CORPORA,
+    Placement,
+    held_out_placement,
+    recorded_placement,
+    retired_sources,
+)
+from torchtitan_diloco.data.reading.samples import Identities, Retired, is_verified, open_samples
+from torchtitan_diloco.data.reading.streams import Source
+from torchtitan_diloco.data.tokens.listing import is_token_source
+from torchtitan_diloco.errors import Absent, Finding, UserError
+from torchtitan_diloco.island.resume_rules import (
+    LoopLayout,
+    require_same_corpora,
+    require_same_model,
+    require_same_order,
+)
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
+from torchtitan_diloco.net.mark_queries import requests_at
+from torchtitan_diloco.net.marks import marks_of_run
+from torchtitan_diloco.net.run_terms import fetch_terms
+from torchtitan_diloco.observe.summary.island_log import has_pending_request
+from torchtitan_diloco.outer.description import agreed_in
+from torchtitan_diloco.outer.history.amendments import TOKENS, Amendment, amended, differences
+from torchtitan_diloco.outer.samples.leases import ELASTIC
+from torchtitan_diloco.outer.spec import MANIFEST
+from torchtitan_diloco.store.amendment_requests import asked
+from torchtitan_diloco.store.folder import HubPaths, StepPaths
+from torchtitan_diloco.store.hub_terms import stored_manifest
+from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.store.rollbacks import newest_request, read_snapshot
+from torchtitan_diloco.workflows.check.amended_settings import Amended
+from torchtitan_diloco.workflows.check.hub_defaults import can_ask
+from torchtitan_diloco.workflows.check.model import blank_model
+
+COUNT = "semi_sync.num_islands"
+GUIDE = "docs/guides/changes.md"
+STOP_ALL = f"run `slurm drain` at every site before you submit this file at any ({GUIDE}#other-settings)"
+_MALFORMED = (OSError, ValueError, KeyError, TypeError)
+_PARTITION = ("model.", "semi_sync.fragment", "semi_sync.module_fqns_per_fragment")
+"""Prefixes of the settings that shape the model or its fragments."""
+
+Settings = Mapping[str, Any]
+Described = Mapping[str, Any]
+"""The JSON of a hub's state, or of a checkpoint's outer state."""
+Requests = dict[str, dict[str, Any]]
+"""The changes that each requested amendment makes, by its id."""
+
+
+def hub_state(config: RunConfig) -> dict[str, Any]:
+    """Return the manifest of the state of the run's hub; nothing if that is not on this machine."""
+    return stored_manifest(hub_folder(config)) if config.transport.traits.uses_hub else {}
+
+
+def counts_tables(resolved: Resolved) -> bool:
+    """Return whether a table that is added for a later site would also raise ``semi_sync.num_islands``."""
+    is_implied = resolved.origins[COUNT] == resolved.origins["islands"]
+    return bool(resolved.config.islands) and is_implied and resolved.config.data.assignment == ELASTIC
+
+
+def initial_islands(resolved: Resolved) -> int | None:
+    """Return the islands that the run began with, if the hub's state is here and the file has gained tables since."""
+    with suppress(*_MALFORMED):
+        count = int(hub_state(resolved.config)["terms"]["settings"][COUNT])
+        if counts_tables(resolved) and count < resolved.config.semi_sync.num_islands:
+            return count
+    return None
+
+
+def run_findings(
+    resolved: Resolved, config: RunConfig, *, at_site: bool, may_connect: bool
+) -> Iterator[Finding]:
+    """Yield an error for each change that a job of one island would be refused for.
+
+    Args:
+        config: The island's settings.
+        at_site: Whether the corpora and the tokenizer on this machine are those of the island.
+        may_connect: Whether to ask the hub, if its state is not on this machine.
+    """
+    try:
+        config = with_cooldown(config)
+    except Absent:  # the branch point may be only at the sites
+        return
+    hub = hub_state(config)
+    if not hub and may_connect and can_ask(config):
+        try:
+            hub = fetch_terms(config)
+        except ConnectionError as error:
+            yield Finding(f"the file was not compared with the hub's run ({error})", severity="note")
+        except UserError as error:  # the hub may be about to restart with this file
+            yield Finding(str(error), "jobs cannot train until that is corrected")
+    checkpoint = resumed_checkpoint(config) if at_site else None
+    marked = _marked_requests(config)
+    if not (hub or checkpoint or marked):
+        return
+    corpora = _corpora(config) if at_site else {}
+    if checkpoint and checkpoint[1].settings:
+        try:
+            yield from _checkpoint_findings(resolved, config, *checkpoint, corpora, has_hub=bool(hub))
+        except UserError as error:
+            yield Finding.of(error).with_severity("error")
+            return  # the hub's remedies would not help
+        except _MALFORMED:
+            yield Finding(f"the file was not compared with {checkpoint[0]}, which cannot be read")
+    with suppress(*_MALFORMED):  # the hub reports a damaged state
+        if _is_of_run(hub, config):
+            yield from _hub_findings(resolved, config, hub, _known_settings(config, corpora, at_site))
+    with suppress(*_MALFORMED):
+        folder, record = checkpoint or (None, ModelRecord({}))
+        before = msgspec.convert(record.settings, RunConfig) if record.settings else None
+        yield from _amended(config, hub, folder, corpora, marked).findings(before, resolved.path)
+
+
+def config_in_effect(config: RunConfig) -> RunConfig:
+    """Return the file with the budget and the weights in effect, as far as this machine knows the run's amendments."""
+    with suppress(UserError, *_MALFORMED):
+        checkpoints = filter(None, map(resumed_checkpoint, (config, *island_configs(config))))
+        folder, _ = next(checkpoints, (None, None))
+        marked = _marked_requests(config)
+        return _amended(config, hub_state(config), folder, _corpora(config), marked).as_config()
+    return config
+
+
+def _is_of_run(hub: Described, config: RunConfig) -> bool:
+    return bool(hub and hub["terms"]["run_id"] == config.job.name and config.semi_sync.traits.shared_anchor)
+
+
+def _amended(
+    config: RunConfig, hub: Described, checkpoint: Path | None, corpora: Identities, marked: Requests
+) -> Amended:
+    """Gather the amendments. Pending requests count, so that a file passes once `amend` has asked for its values."""
+    adopted: tuple[Amendment, ...] = ()
+    pending = asked(island_folder(config))
+    if _is_of_run(hub, config):
+        adopted = agreed_in(hub["state"])
+        entries = hub.get("requests", ())
+        with suppress(OSError):  # the hub's folder is on this machine
+            entries = json.loads(HubPaths(hub_folder(config)).amendments.read_bytes())
+        pending |= {each["id"]: each["changes"] for each in entries if each["status"] == "pending"}
+    elif checkpoint and (snapshot := read_snapshot(checkpoint, 0)):
+        adopted = agreed_in(snapshot.outer)
+    elif marked:
+        # The marks may be those of a run that the user is about to repeat.
+        return Amended(config, (), marked | pending, may_be_behind=True)
+    # A rollback undoes amendments, but only once the island's next job has followed it.
+    if has_pending_request(island_folder(config)) and (rollback := newest_request(run_folder(config))):
+        undone = {each.id for each in adopted}
+        pending = {name: request for name, request in pending.items() if name not in undone}
+        adopted = agreed_in(rollback.outer)
+    names = (
+        [source.name for source in _sources(config, corpora, held_out_placement(config))] if corpora else []
+    )
+    names = names if len(names) == len(config.data.sources) else []
+    may_be_behind = len(config.island_ids) > 1 and not _is_of_run(hub, config)
+    return Amended(config, adopted, pending, names, may_be_behind)
+
+
+def _marked_requests(config: RunConfig) -> Requests:
+    """Return the amendments that the Lighthouse has stored on this machine, without budgets, which a file may raise."""
+    marks = marks_of_run(MarkKeeper(run_folder(config)).load(), config.job.name)
+    requests = requests_at(marks, max((mark.generation for mark in marks), default=0))
+    return {name: {key: each[key] for key in each.keys() - {TOKENS}} for name, each in requests.items()}
+
+
+def _corpora(config: RunConfig) -> Identities:
+    """Identify the sources for which that needs no preparation and no pass over their tokens."""
+    found: dict[str, Any] = {}
+    for source in config.data.sources:
+        with suppress(UserError, OSError):  # other checks report a missing or damaged corpus
+            if not (source.share or is_token_source(source.path)):
+                manifest = load_manifest(source.path)
+                found[source.path] = {"digest": manifest.digest, "sequences": manifest.counts.sequences}
+            elif not source.prepare_from and is_verified(source.path):
+                samples = open_samples(
+                    replace(source, share=""), config.model.hf_assets_path, config.training.seq_len
+                )
+                found[source.path] = {"digest": samples.digest, "sequences": len(samples)}
+    return {**found, **retired_sources(config)}
+
+
+def _shared_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the settings that islands compare, except those that neither a hub nor a checkpoint records."""
+    return {key: value for key, value in agreed_settings(config).items() if not key.startswith("transport.")}
+
+
+def _known_settings(config: RunConfig, corpora: Identities, at_site: bool) -> dict[str, Any]:
+    """Return as many of the settings that the island sends to its hub as this machine can tell."""
+    known = _shared_settings(config)
+    with suppress(UserError, OSError):
+        known |= {"model.tokenizer": run_tokenizer_digest(config)} if at_site else {}
+    if config.data.sources:
+        known["data.shared"] = config.data.shared
+        with suppress(KeyError):
+            known |= corpus_agreement(config, [corpora[one.path]["digest"] for one in config.data.sources])
+    return known
+
+
+# ---- the hub ---------------------------------------------------------------------------------------------------------
+
+
+def _hub_findings(
+    resolved: Resolved, config: RunConfig, hub: Described, known: Settings
+) -> Iterator[Finding]:
+    theirs = hub["terms"]["settings"]
+    mine = {**{key: value for key, value in theirs.items() if not must_agree(key)}, **known}
+    if config.data.shared and len(mine.get(MANIFEST, ())) != len(config.data.sources):
+        mine[MANIFEST] = [
+            source.path for source in config.data.sources
+        ]  # they differ, whatever their digests
+    amendments = agreed_in(hub["state"])
+    changed = differences(mine, theirs, amended(amendments))
+    if COUNT in changed and counts_tables(resolved):
+        yield _added_table(theirs[COUNT], mine[COUNT])
+    elif changed:
+        yield _hub_verdict(config, hub, mine, amended(amendments))
+
+
+def _hub_verdict(config: RunConfig, hub: Described, mine: Settings, exempt: Collection[str]) -> Finding:
+    """Judge changed settings as the hub does if no other island is training."""
+    from torchtitan_diloco.net.hub_messages import RunSpec  # slow: imports torch
+
+    stored = RunSpec.from_json(hub["terms"])
+    spec = replace(stored, settings=mine)
+    why = stored.disagreement(spec, exempt)
+    try:
+        spec.require_change_of(stored, why, amend=config.island.amend)
+    except RequestError:
+        remedy = f"set that back, or follow {GUIDE}#other-settings"
+        return Finding(f"the hub would refuse this file: {why}", remedy, severity="error")
+    return Finding(f"the hub takes this file only while no other island trains: {why}", STOP_ALL)
+
+
+def _added_table(was: int, now: int) -> Finding:
+    return Finding(
+        f"{COUNT}: the run has {was}, and the [[islands]] tables make it {now}",
+        f"write num_islands = {was} under [semi_sync], which stays the same when a site joins or retires ({GUIDE})",
+        severity="error",
+    )
+
+
+# ---- the island's checkpoint -----------------------------------------------------------------------------------------
+
+
+def _checkpoint_findings(
+    resolved: Resolved,
+    config: RunConfig,
+    folder: Path,
+    record: ModelRecord,
+    corpora: Identities,
+    *,
+    has_hub: bool,
+) -> Iterator[Finding]:
+    """Raise UserError if the island could not resume. Without ``has_hub``, also warn of what its peers compare."""
+    before = msgspec.convert(record.settings, RunConfig)
+    before.debug.seed = config.debug.seed  # not recorded
+    if config.model.hf_fields:
+        fields = hf_fields.identity(hf_fields.fields_of(config.model))
+        require_same_model(
+            record.identity, {f"model.{name}": value for name, value in fields.items()}, folder
+        )
+    theirs = _shared_settings(before)
+    mine = _shared_settings(config)
+    has_loop = config.semi_sync.traits.shared_anchor and before.semi_sync.traits.shared_anchor
+    has_loop = has_loop and StepPaths(folder).description.exists()
+    description = json.loads(StepPaths(folder).description.read_bytes()) if has_loop else {}
+    amendments = agreed_in(description["outer"]) if "outer" in description else ()
+    if CORPORA in record.settings and "dataloader" not in config.checkpoint.exclude_from_loading:
+        yield from _data_findings(config, before, record.settings, corpora)
+    changed = differences(mine, theirs, amended(amendments))
+    _require_same_layout(config, folder, record, description, changed)
+    if has_hub:
+        return
+    if config.data.shared and len(config.data.sources) > len(before.data.sources):
+        changed.append("data.sources")
+    if COUNT in changed and counts_tables(resolved):
+        yield _added_table(theirs[COUNT], mine[COUNT])
+    elif changed and config.semi_sync.num_islands > 1 and not config.semi_sync.traits.standalone:
+        keys = ", ".join(changed)
+        yield Finding(f"the islands must agree on {keys}, and {folder} has other values", STOP_ALL)
+
+
+def _data_findings(
+    config: RunConfig, before: RunConfig, saved: Settings, here: Identities
+) -> Iterator[Finding]:
+    if not (config.data.sources and saved[CORPORA]):
+        return
+    require_same_order(saved["data"], config.data.seed, config.data.shards)
+    if before.training.seq_len == config.training.seq_len:
+        here = {**saved[CORPORA], **here}  # a purged corpus may be on its way back
+        if absent := [source.path for source in config.data.sources if source.path not in here]:
+            yield Finding(
+                f"data.sources: {absent[0]} is new, and cannot be compared with the run until it is prepared and verified",
+                "a run resumes only on the same tokens (docs/guides/data.md#change-the-data-of-a-run)",
+            )
+            return
+    earlier = _sources(before, saved[CORPORA], recorded_placement(saved))
+    streams = [stream for source in earlier for stream in source.streams]
+    require_same_corpora(streams, _sources(config, here, held_out_placement(config)))
+
+
+def _sources(config: RunConfig, corpora: Identities, placement: Placement) -> list[Source]:
+    """Return the known sources under the names that the data loader gives them."""
+
+    def cut(table: DataSource) -> Source:
+        whole = Retired(table.path, corpora[table.path]["digest"], corpora[table.path]["sequences"])
+        samples, _ = split(whole, config.data.held_out, placement)
+        shards = SHARDS if table.share else config.data.shards
+        return Source.cut(samples.digest, len(samples), shards=shards, seed=config.data.seed)
+
+    return [cut(table) for table in config.data.sources if table.path in corpora]
+
+
+def _require_same_layout(
+    config: RunConfig, folder: Path, record: ModelRecord, description: Described, changed: Collection[str]
+) -> None:
+    """Compare the model and its outer loop. Building the model takes seconds, so that needs one of its settings to differ."""
+    model = None
+    if any(key.startswith(_PARTITION) for key in changed):
+        model = blank_model(config)
+        from torchtitan_diloco.titan.model.identity import architecture
+
+        require_same_model(record.identity, architecture(model.spec), folder)
+    if "own" not in description:
+        return
+    sync = config.semi_sync
+    layout = LoopLayout(
+        fragments=len(description["outer"]["fragments"]),
+        fingerprint=description["own"]["layout"],
+        intervals=(config.island.own_sync_every or sync.sync_every, sync.sync_every),
+        is_leased=config.data.assignment == ELASTIC,
+        has_budget=bool(config.training.tokens),
+    )
+    if model and not config.model.freeze:  # only the job knows whether frozen parameters are exchanged
+        from torchtitan_diloco.outer.fragments import fingerprint
+        from torchtitan_diloco.semi_sync.partition import partition
+
+        fragments = partition(sync, model.specs)
+        layout = replace(layout, fragments=len(fragments), fingerprint=fingerprint(fragments))
+    try:
+        layout.require_fit(description)
+    except ValueError as error:
+        raise UserError(f"checkpoint.folder: the outer state of {folder} does not fit: {error}") from None

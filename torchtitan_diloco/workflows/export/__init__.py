@@ -1,0 +1,1 @@
+"""Export, evaluate and sample from a run's global model."""

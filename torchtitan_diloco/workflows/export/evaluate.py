@@ -1,0 +1,114 @@
+"""Evaluate the global parameters of a checkpoint on held-out data."""
+
+import json
+import logging
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+import torch.distributed.checkpoint as dcp
+
+from torchtitan_diloco.config.schema.own_tokenizer import lacks_tokenizer_files, own_tokenizer
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
+from torchtitan_diloco.data.reading.run_sources import CORPORA, recorded_placement
+from torchtitan_diloco.data.reading.source_weights import weights_of
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH
+from torchtitan_diloco.data.tokens.listing import is_token_source
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.scores import Score, mixture_score
+from torchtitan_diloco.outer.history.amendments import WEIGHTS
+from torchtitan_diloco.outer.samples.leases import run_positions
+from torchtitan_diloco.store.branch_point import BranchPoint, Stored
+from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.model.scoring import Scorer
+from torchtitan_diloco.titan.translate import own_loss
+from torchtitan_diloco.workflows.export.checkpoints import Checkpoint, reading
+from torchtitan_diloco.workflows.export.trained import TrainedModel, trained_with_bos
+
+logger = logging.getLogger(__name__)
+
+POSITIONS = "dataloader.positions"
+
+
+def evaluate_mixture(
+    checkpoint: Checkpoint, config: RunConfig, data: HeldOutSet, batch_size: int, limit: int | None = None
+) -> tuple[Score, dict[str, Score]]:
+    """Return the mean loss and the number of tokens of at most ``limit`` sequences, in all and for each source.
+
+    Raises:
+        UserError: The checkpoint or the data is damaged, or does not match ``config``.
+    """
+    cpu.install()
+    trained = TrainedModel.of(checkpoint, config)
+    for note in trained.notes(config):
+        logger.warning("note: %s", note)
+    model, config = trained.model, trained.config
+    settings = trained.record.settings if trained.record else {}
+    if lacks_tokenizer_files(config):
+        raise UserError(
+            f"{data.setting}: cannot be checked against {own_tokenizer(config)}, which has no tokenizer.json in "
+            "model.hf_assets_path; read the run's own validation in `status`, or score the export in your code"
+        )
+    if not (trained.has_sources or is_token_source(data.corpus)) and (name := own_tokenizer(config)):
+        raise UserError(
+            f"{data.setting}: a prepared corpus does not have the token ids of {name}, which the model was trained "
+            "with; give token files that this tokenizer has made, or read the run's own validation in `status`"
+        )
+    if loss := own_loss(config):
+        logger.warning("note: eval reports the cross-entropy, whereas the run's validation reports %s", loss)
+    tokenizer = tokenizer_folder(config.model.hf_assets_path)
+    if data.corpus:
+        data = replace(data, bos=trained_with_bos(trained.record, config))
+    else:
+        retired = {source.path for source in data.sources if not source.weight}
+        known = {path: one for path, one in settings.get(CORPORA, {}).items() if path in retired}
+        data = replace(
+            data, placement=recorded_placement(settings or {"data": asdict(config.data)}), known=known
+        )
+    parts = data.open(tokenizer, config.training.seq_len, model.spec.model.vocab_size)
+    with reading(checkpoint):
+        if data.share:
+            _require_held_out(checkpoint, data, tokenizer, config.training.seq_len, settings)
+        scorer = Scorer(config, model.global_parameters(checkpoint))
+    sample = data.sample(parts, limit)
+    sources = {name: Score(*scorer.loss(batches([part], batch_size))) for name, part in sample.items()}
+    return mixture_score(sources, _weights(checkpoint, data, tokenizer, config.training.seq_len)), sources
+
+
+def _weights(checkpoint: Checkpoint, data: HeldOutSet, tokenizer: Path, seq_len: int) -> dict[str, float]:
+    """Return the weight of each source by name, after the amendments in the checkpoint."""
+    point = BranchPoint(Stored(checkpoint.folder, {}, checkpoint.outer))
+    _, amended = point.amended().get(WEIGHTS, ({}, {}))
+    weights = {}
+    names = source_names([one.path for one in data.sources])
+    wholes = list(data.wholes(tokenizer, seq_len))
+    written = weights_of(data.sources, [len(whole) for whole in wholes])
+    for name, whole, weight in zip(names, wholes, written, strict=True):
+        training, _ = split(whole, data.share, data.placement)
+        weights[name] = amended.get(training.digest[:NAME_LENGTH], weight)
+    return weights
+
+
+def _require_held_out(
+    checkpoint: Checkpoint, data: HeldOutSet, tokenizer: Path, seq_len: int, settings: dict[str, Any]
+) -> None:
+    """Raise UserError if the saved loader state shows that the run used another split."""
+    state = {POSITIONS: "{}"}
+    if (checkpoint.folder / ".metadata").is_file():
+        planner = dcp.DefaultLoadPlanner(allow_partial_load=True)
+        dcp.load(state, checkpoint_id=str(checkpoint.folder), planner=planner, no_dist=True)
+    elif checkpoint.anchors:
+        state[POSITIONS] = json.dumps(run_positions(checkpoint.outer["outer"]))
+    opened = data.wholes(tokenizer, seq_len)
+    training = [split(whole, data.share, data.placement)[0] for whole in opened]
+    names = tuple(part.digest[:NAME_LENGTH] for part in training)
+    # A branch carries the positions of sources that it has dropped, so the record decides if there is one.
+    saved = {one["digest"] for one in settings.get(CORPORA, {}).values()}
+    is_recorded = {whole.digest for whole in opened} == saved and settings["data"]["held_out"] == data.share
+    if not (is_recorded or all(stream.startswith(names) for stream in json.loads(state[POSITIONS]))):
+        raise UserError(
+            f"data.held_out: {checkpoint.folder} was not trained with {data.share} of these sources held out; give the "
+            "file that the run was started with (--config), or a separate corpus (--data)"
+        )

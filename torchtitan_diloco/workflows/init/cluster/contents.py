@@ -1,0 +1,211 @@
+"""Choose the model, the tokenizer and the corpus of a cluster run.
+
+The sites need the files, and this machine does not. So the steps return the commands that fetch them at a site.
+"""
+
+import glob
+import os
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.parsing.shell_words import double_quoted
+from torchtitan_diloco.config.schema.catalog import unknown_model
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.tokenizer import VOCABULARY_FILES
+from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.workflows.init import model, tokenizer
+from torchtitan_diloco.workflows.init.cluster import site_paths
+from torchtitan_diloco.workflows.init.cluster.optimizer import LARGE_FROM
+from torchtitan_diloco.workflows.init.draft import Draft
+from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.init.site_folder import PROGRAM, path_argument
+from torchtitan_diloco.workflows.init.text import format_of
+from torchtitan_diloco.workflows.plan.model_size import approximate_shape, parameter_count
+
+RECIPE_TOKENIZER = "HuggingFaceTB/SmolLM2-135M"
+TOKENIZERS = {"llama3": "meta-llama/Llama-3.1-8B", "qwen3": "Qwen/Qwen3-8B"}
+"""By family, a repository with the tokenizer that all its sizes share."""
+PUBLIC_FOLDER = "fineweb-edu"
+PUBLIC_DOWNLOAD = (
+    "hf download HuggingFaceFW/fineweb-edu --repo-type dataset --include 'sample/10BT/00[0-4]_00000.parquet' "
+    f"--local-dir {PUBLIC_FOLDER}"
+)
+"""Five of the 14 files of a sample with 10B tokens, which cover the recipe's budget."""
+PUBLIC_TOKENS = 3.5e9
+
+
+def choose_model(draft: Draft, recipe: Draft, inputs: Inputs) -> list[str]:
+    """Set [model] from a flavor, a pretrained model or the recipe. Raises UserError."""
+    is_folder = inputs.model is not None and _is_folder(inputs.model)
+    if inputs.hf_config and not is_folder:
+        raise UserError(
+            "--hf-config: describes a --model folder at the sites; give that folder, with ./ before a relative path, or "
+            "leave the option out"
+        )
+    if inputs.model is None:
+        draft.put("model", {"name": "llama3"} | recipe.get("model"))
+        draft.put(
+            "model.flavor", recipe.get("model.flavor"), "of Llama 3, with the smaller sizes in this table"
+        )
+        return _choose_tokenizer(draft, inputs.tokenizer, RECIPE_TOKENIZER)
+    if is_folder or "/" in inputs.model:
+        if inputs.tokenizer:
+            raise UserError(
+                "--tokenizer: --model was trained with its own tokenizer; leave out one of the two options"
+            )
+        if is_folder:
+            return _use_folder(draft, inputs.model, inputs.hf_config)
+        return _use_repository(draft, inputs.model)
+    name, _, flavor = inputs.model.partition(":")
+    if name not in TOKENIZERS or not flavor:
+        raise UserError(
+            f"--model: {inputs.model!r} is not a Llama or Qwen3 model; give a flavor such as llama3:8B or qwen3:14B, or a "
+            "pretrained model's folder or OWNER/NAME"
+        )
+    for _, message in unknown_model(name, flavor):
+        raise UserError(f"--model: {message}")
+    draft.put("model", {"name": name, "flavor": flavor})
+    bundled = "bundled:bpe2048" if flavor.startswith("debugmodel") else None
+    return _choose_tokenizer(draft, inputs.tokenizer or bundled, TOKENIZERS[name])
+
+
+def add_corpus(draft: Draft, config: RunConfig) -> None:
+    """Set the source and the sequence length for the model of ``config``."""
+    shape = approximate_shape(config)
+    assert shape is not None
+    seq_len = min(4096 if parameter_count(config) >= LARGE_FROM else 2048, shape.max_seq_len)
+    stem = re.sub(r"[^\w-]", "_", draft.output.stem)
+    draft.put("data.sources", [{"path": f"data/corpus-{stem}"}])
+    draft.put("training.seq_len", seq_len)
+
+
+def corpus_commands(draft: Draft, inputs: Inputs) -> list[str]:
+    """Return the commands that prepare the draft's corpus."""
+    commands = []
+    if inputs.text:
+        text = inputs.text
+    elif inputs.model or draft.get("training.tokens") > PUBLIC_TOKENS:
+        text = "YOUR_TEXT"
+        draft.remarks.append(f"Corpus: replace {text} below with your files, or give --text.")
+    else:
+        text = f"{PUBLIC_FOLDER}/sample/10BT"
+        commands.append(PUBLIC_DOWNLOAD)
+    given = path_argument(site_paths.written(text), expand=True)
+    words = [PROGRAM, "data", "prepare", "--input", given]
+    words += ["--tokenizer", path_argument(draft.get("model.hf_assets_path"), expand=True)]
+    words += ["--seq-len", str(draft.get("training.seq_len")), "--bos", "tokenizer"]
+    if inputs.text_key != "text":
+        words += ["--text-key", shlex.quote(inputs.text_key)]
+    if form := inputs.format or _local_format(site_paths.here(text), inputs.text_key):
+        words += ["--format", form]
+    (source,) = draft.get("data.sources")
+    output = double_quoted(source["path"])
+    prepare = " ".join([*words, "--output", output])
+    if not inputs.shares:
+        return [*commands, prepare]
+    return [
+        *commands,
+        "# Divide at one site only, and copy that folder to the others (docs/guides/data.md#store-a-share-at-each-site).",
+        f"{PROGRAM} data divide --input {given} --output {output}",
+        "# Each site prepares the share in its [[islands]] table.",
+        f"{prepare} --share SHARE",
+    ]
+
+
+def _local_format(text: str, text_key: str) -> str | None:
+    """Return the format of a text that is also on this machine."""
+    is_here = os.path.exists(text) or any(glob.iglob(text, recursive=True))
+    return format_of(text, text_key) if is_here else None
+
+
+def _is_folder(given: str) -> bool:
+    """Return whether an option names a folder, here or at the sites."""
+    is_nested = "/" in given and not re.fullmatch(HUB_NAME, given)
+    return site_paths.is_explicit(given) or is_nested or os.path.exists(given)
+
+
+def _choose_tokenizer(draft: Draft, given: str | None, default: str) -> list[str]:
+    if given and _is_folder(given):
+        return _use_tokenizer_folder(draft, given)
+    name = given or default
+    files = ["tokenizer.json", "tokenizer_config.json"]
+    if given:
+        folder = tokenizer.use_existing(draft, name, None)
+        if name.startswith("bundled:"):
+            return []
+        files = [file for file in (*ASSETS, hf_config.FILE) if (folder / file).exists()]
+    elif name == TOKENIZERS["llama3"]:
+        draft.remarks.append(
+            f"Tokenizer: {name} is gated, so request access on Hugging Face, or give --tokenizer."
+        )
+    draft.put("model.hf_assets_path", _site_folder(name), "the tokenizer")
+    return [shlex.join(["hf", "download", name, *files, "--local-dir", _site_folder(name)])]
+
+
+def _use_tokenizer_folder(draft: Draft, given: str) -> list[str]:
+    """Set a tokenizer's path, and the size of the vocabulary if this machine has the tokenizer too."""
+    path = site_paths.written(given)
+    local = site_paths.here(given)
+    if os.path.basename(path) in VOCABULARY_FILES:
+        path = os.path.dirname(path) or "."
+    commands = []
+    if os.path.exists(local):
+        tokenizer.use_existing(draft, local, None)
+        commands.append(_copy_here(path))
+    else:
+        draft.remarks.append(
+            f"Tokenizer: {given} is not on this machine, so the model keeps its own vocabulary size. Set "
+            "model.vocab_size in the file to the tokenizer's."
+        )
+    draft.put("model.hf_assets_path", path, "the tokenizer")
+    return commands
+
+
+def _use_repository(draft: Draft, name: str) -> list[str]:
+    """Continue a model of the Hugging Face Hub, which each site downloads."""
+    folder = _site_folder(name)
+    _continue_model(draft, model.shape_settings(name), folder)
+    return [shlex.join(["hf", "download", name, "--local-dir", folder])]
+
+
+def _use_folder(draft: Draft, given: str, config_file: str | None) -> list[str]:
+    """Continue the model in a folder. If only the sites have it, ``config_file`` gives its shape."""
+    path = site_paths.written(given)
+    if config_file:
+        try:
+            shape = hf_config.model_settings(Path(os.path.expanduser(config_file)))
+        except UserError as error:
+            raise UserError(f"--hf-config: {error}") from error
+        _continue_model(draft, shape, path)
+        return []
+    local = site_paths.here(given)
+    if not os.path.isdir(local):
+        raise UserError(
+            f"--model: there is no folder {given!r} on this machine; if only the sites have it, copy its "
+            f"{hf_config.FILE} here, and add --hf-config {hf_config.FILE}"
+        )
+    shape = model.shape_settings(local)
+    model.require_weights(local, given)
+    _continue_model(draft, shape, path)
+    return [_copy_here(path)]
+
+
+def _continue_model(draft: Draft, shape: dict[str, Any], path: str) -> None:
+    """Write the shape into the file, because the hub reads that file too, and has no copy of the model."""
+    for key, value in shape.items():
+        draft.put(key, value)
+    draft.put("model.hf_assets_path", path, "the tokenizer")
+    draft.put("checkpoint.initial_load_path", path, "the weights")
+    draft.put("checkpoint.initial_load_in_hf", True)
+
+
+def _site_folder(repository: str) -> str:
+    return f"assets/hf/{repository.partition('/')[2]}"
+
+
+def _copy_here(folder: str) -> str:
+    return f"# Copy the folder {folder} to the same path at the site."

@@ -1,0 +1,100 @@
+"""Let a draft continue a pretrained Hugging Face model."""
+
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.parsing.expansion import as_written
+from torchtitan_diloco.config.schema.fields import put
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME, download
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.branch_point import SETTING
+from torchtitan_diloco.titan.checkpoint.initial_tensors import (
+    Shapes,
+    Wanted,
+    match_safetensors,
+    unquantized_release,
+)
+from torchtitan_diloco.titan.checkpoint.weight_files import require_numbered_shards
+from torchtitan_diloco.workflows.check.expected_tensors import hf_tensors
+from torchtitan_diloco.workflows.check.model import blank_model, saved_tensors
+from torchtitan_diloco.workflows.init.draft import Draft
+
+LR_TIMES_WIDTH = 0.03
+"""A cautious rule of thumb for tiny batches: 5e-5 at a width of 576, and 7e-6 at 4096."""
+
+
+def use_pretrained(draft: Draft, given: str) -> str:
+    """Set the shape, the weights and the learning rate, and return the model's folder. Raises UserError."""
+    shape = hf_config.shape_in(shape_settings(given))
+    folder = os.path.expanduser(given)
+    if not os.path.isdir(folder):  # only now, since the weights are large
+        folder = download(given, [hf_config.FILE, *ASSETS, "model*.safetensors*"], "--model")
+    require_weights(folder, given)
+    draft.put("model", {})
+    draft.put("model.hf_config", as_written(folder), "the shape")
+    draft.put("checkpoint.enable", True)
+    draft.put("checkpoint.keep_latest_k", 2)
+    load_weights(draft, folder, shape.dim)
+    draft.put("training.seq_len", min(draft.get("training.seq_len"), shape.max_seq_len))
+    draft.remarks.append(
+        f"Model: {given} with all {shape.n_layers} layers, at a learning rate of {draft.get('optimizer.lr'):g}."
+    )
+    return folder
+
+
+def shape_settings(given: str) -> dict[str, Any]:
+    """Return the [model] settings of a folder or a Hub name, without fetching the weights. Raises UserError."""
+    folder = os.path.expanduser(given)
+    is_on_hub = not os.path.isdir(folder)
+    if is_on_hub:
+        if not re.fullmatch(HUB_NAME, given):
+            raise UserError(
+                f"--model: there is no folder {given!r}; give a model's folder, or its Hub name as OWNER/NAME"
+            )
+        folder = download(given, [hf_config.FILE], "--model")
+    try:
+        if is_on_hub and "quantization_config" in hf_config.read(Path(folder, hf_config.FILE)):
+            raise UserError(f"{given} is quantized; {unquantized_release(given)}")
+        settings = hf_config.model_settings(Path(folder))
+        _built_tensors(settings)  # refuses an architecture before its weights are downloaded
+        return settings
+    except UserError as error:
+        raise UserError(f"--model: {error}") from error
+
+
+def require_weights(folder: str, given: str) -> None:
+    """Raise UserError if the job would refuse the weights in a model's folder."""
+    if not any(Path(folder).glob("*.safetensors")):
+        raise UserError(
+            f"--model: {given} has no safetensors weights; save it again with transformers' save_pretrained"
+        )
+    try:
+        settings = hf_config.model_settings(Path(folder))
+        tensors = _built_tensors(settings) or hf_tensors(hf_config.shape_in(settings))
+        match_safetensors(Path(folder), Wanted(shapes=tensors))
+        require_numbered_shards(Path(folder))
+    except UserError as error:
+        raise UserError(f"--model: {str(error).removeprefix(f'{SETTING}: ')}") from error
+
+
+def _built_tensors(settings: dict[str, Any]) -> Shapes:
+    """Return the tensors of a model of ``transformers``, and none for a Llama or Qwen3. Raises UserError."""
+    if "model.hf_fields" not in settings:
+        return {}
+    config = RunConfig()
+    for key, value in settings.items():
+        put(config, key, value)
+    return saved_tensors(blank_model(config))
+
+
+def load_weights(draft: Draft, folder: str, width: int) -> None:
+    """Start from the weights in a folder, at a learning rate that suits their hidden size."""
+    draft.put("checkpoint.initial_load_path", as_written(folder), "the weights")
+    draft.put("checkpoint.initial_load_in_hf", True)
+    draft.put(
+        "optimizer.lr", float(f"{LR_TIMES_WIDTH / width:.0e}"), "low, to keep what the model has learned"
+    )

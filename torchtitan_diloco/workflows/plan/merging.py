@@ -1,0 +1,141 @@
+"""Time and memory of the merge rules for a whole model, beyond those of the mean.
+
+The constants are in ``outer.merge.cost``. RDA's is fitted with those of ``hub_load``. The others are rounded from
+``python -m benchmarks.merge_cost --rows 1280 --columns 4352 --block 640`` on one shared AMD EPYC core.
+
+Tensors that are merged in parallel share the threads, but a slot lasts at least as long as its slowest tensor. Fewer
+fragments therefore use many threads better. Plug-ins, and runs that merge one tensor at a time, count as one thread,
+because their speed-up has not been measured.
+"""
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import lru_cache
+from typing import NamedTuple
+
+from torchtitan_diloco.outer.merge.cost import TILE_THREADS, is_serial, memory_limit, merge_s, working_bytes
+from torchtitan_diloco.outer.registry import MERGE, SHIPPED
+from torchtitan_diloco.util.units import duration
+from torchtitan_diloco.workflows.plan.links import fragment_count, merge_rules
+from torchtitan_diloco.workflows.plan.model_size import known_shape, tensor_shapes
+from torchtitan_diloco.workflows.plan.resources import has_hub
+from torchtitan_diloco.workflows.plan.scenario import Scenario
+
+ASSUMED_WIDTH = 4096
+"""A model whose tensors are not known counts as square matrices of this width, all under its slowest rule."""
+
+
+class TensorCost(NamedTuple):
+    seconds: float
+    nbytes: int
+
+
+class MergeCost(NamedTuple):
+    """Per sync interval: the time on one core, the wall time with the scenario's threads, and one process's peak bytes."""
+
+    core_s: float = 0.0
+    wall_s: float = 0.0
+    nbytes: int = 0
+
+
+def merge_cost(scenario: Scenario) -> MergeCost:
+    config, sync = scenario.config, scenario.config.semi_sync
+    if merge_rules(sync) == {"mean"} or not sync.traits.has_slots:
+        return MergeCost()
+    merge, shape = sync.merge, known_shape(config)
+    if shape:
+        tensors, groups = tensor_shapes(shape), [(group.match, group.method) for group in merge.rules]
+        default = merge.method
+    else:
+        width = min(ASSUMED_WIDTH, math.isqrt(scenario.parameters))
+        tensors, groups = (("", (width, width)),) * round(scenario.parameters / width**2), []
+        default = max(
+            sorted(merge_rules(sync)), key=lambda r: merge_s(r, (width, width), 1, merge.iso_c_block)
+        )
+    costs = _tensor_costs(
+        tensors, (*groups, ("", default)), sync.num_islands, merge.iso_c_block, merge.consensus
+    )
+    owners = 1 if has_hub(config) else sync.num_islands
+    if _is_fused(scenario):
+        core_s = sum(seconds for seconds, _ in costs)
+        slowest = _schedule(costs, fragment_count(sync), owners, 1, 0).wall_s
+        return MergeCost(core_s, slowest / min(scenario.merge_threads, TILE_THREADS))
+    # The speed-up of one tensor on several threads is unknown, so none is assumed.
+    threads = scenario.merge_threads if _is_parallel(scenario) else 1
+    return _schedule(costs, fragment_count(sync), owners, threads, memory_limit(scenario.parameters))
+
+
+def _is_fused(scenario: Scenario) -> bool:
+    """Return whether all tensors are merged tile by tile, without a decoded copy."""
+    sync = scenario.config.semi_sync
+    return merge_rules(sync) <= {"mean", "rda"} and not sync.merge.consensus
+
+
+def _is_parallel(scenario: Scenario) -> bool:
+    """Return whether several tensors are merged at once. A third party's rule counts as not thread-safe."""
+    sync = scenario.config.semi_sync
+    rules = merge_rules(sync)
+    return rules <= set(SHIPPED[MERGE]) and not is_serial(rules, sync.merge.consensus)
+
+
+def merge_warnings(scenario: Scenario, round_s: float) -> Iterator[str]:
+    """Warn if merging takes longer than the inner steps of a round."""
+    cost, rules = merge_cost(scenario), merge_rules(scenario.config.semi_sync) - {"mean"}
+    if cost.wall_s <= round_s:
+        return
+    threads = f"on {scenario.merge_threads} CPU thread(s)"
+    if not _is_parallel(scenario) and not _is_fused(scenario):
+        threads, remedies = "(one tensor at a time, counted as one CPU thread)", []
+    elif merge_cost(replace(scenario, merge_threads=10_000)).wall_s <= round_s:
+        remedies = ["give the merging process more threads (see --merge-threads)"]
+    elif _is_fused(scenario):
+        remedies = []
+    else:  # each slot waits for its slowest tensor
+        remedies = ["use fewer fragments and more threads (see --merge-threads)"]
+    remedies += ['use "iso_c_fast"'] * ("iso_c" in rules)
+    remedies += ["lower semi_sync.merge.iso_c_block"] * ("iso_c_fast" in rules)
+    remedies += ["use the mean for more tensors"]
+    yield (
+        f"merging with {', '.join(sorted(rules))} takes {duration(cost.wall_s)} per round {threads}, longer than the "
+        f"round's {duration(round_s)} of inner steps; {', '.join(remedies)}, or raise semi_sync.sync_every"
+    )
+
+
+@lru_cache(maxsize=8)
+def _tensor_costs(
+    tensors: tuple[tuple[str, tuple[int, ...]], ...],
+    groups: tuple[tuple[str, str], ...],
+    islands: int,
+    block: int,
+    consensus: bool,
+) -> tuple[TensorCost, ...]:
+    """Return the costs of the tensors that do not use the mean, slowest first."""
+    costs = []
+    for name, shape in tensors:
+        rule = next(method for pattern, method in groups if re.search(pattern, name))
+        if rule != "mean":
+            nbytes = working_bytes(rule, math.prod(shape), islands, consensus)
+            costs.append(TensorCost(merge_s(rule, shape, islands, block), nbytes))
+    return tuple(sorted(costs, reverse=True))
+
+
+@lru_cache(maxsize=64)
+def _schedule(
+    costs: tuple[TensorCost, ...], fragments: int, owners: int, threads: int, memory: int
+) -> MergeCost:
+    """Assign the tensors to fragments, and those of each to its owners. A slot lasts until its slowest owner is done."""
+
+    def wall_s(share: Sequence[TensorCost]) -> float:
+        total = sum(seconds / min(threads, max(1, memory // nbytes)) for seconds, nbytes in share)
+        return max([total, *(seconds for seconds, _ in share)])  # a tensor has one thread
+
+    shares = [[costs[f::fragments][owner::owners] for owner in range(owners)] for f in range(fragments)]
+    largest = max((nbytes for _, nbytes in costs), default=0)
+    fullest = max(sum(nbytes for _, nbytes in share) for slot in shares for share in slot)
+    return MergeCost(
+        sum(seconds for seconds, _ in costs),
+        sum(max(map(wall_s, slot)) for slot in shares),
+        largest if threads == 1 else max(largest, min(memory, fullest)),
+    )

@@ -1,0 +1,231 @@
+"""Peak host memory and disk space of islands and the hub, in bytes by item. Fragments count as equal in size."""
+
+import math
+
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.state_size import (
+    FLOAT32,
+    checkpoint_size,
+    inner_state,
+    outer_state,
+    stored_state,
+    weight_bytes,
+)
+from torchtitan_diloco.config.validation.codec import has_owners
+from torchtitan_diloco.outer.optim.registry import outer_optimizer
+from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.slurm.sites.requirements import config_at
+from torchtitan_diloco.workflows.plan.links import codec_bytes, fragment_count, payload_bytes
+from torchtitan_diloco.workflows.plan.model_size import known_shape, tensor_shapes
+
+Bytes = dict[str, float]
+
+RANK_PROCESS = 4e9
+"""Allowance for a GPU rank's interpreter, PyTorch, GPU libraries and data loader."""
+HUB_PROCESS = 545e6
+"""Measured size of an idle hub worker."""
+TRANSFER_BUFFERS = 32 * 2**20
+"""One chunk for each of a gateway's eight connections."""
+STEP_COPIES = 8
+"""Allowance for the temporaries of an outer optimizer that steps whole tensors, in copies of the largest."""
+STRUCTURED_LOG = 8e3
+"""Growth of TorchTitan's structured logs for each step and rank."""
+LESS_MEMORY = 'raise semi_sync.fragments, or use several nodes with island.gateways = "per_node"'
+
+
+def step_memory(config: RunConfig, parameters: int) -> float:
+    """Return the temporaries of one process that steps whole tensors, or 0 for other outer optimizers."""
+    sync, shape = config.semi_sync, known_shape(config)
+    if (
+        not sync.traits.has_slots
+        or sync.traits.plain_average
+        or not outer_optimizer(sync.outer.name).whole_tensors
+    ):
+        return 0
+    sizes = (
+        [math.prod(size) for _, size in tensor_shapes(shape)]
+        if shape
+        else [parameters / fragment_count(sync)]
+    )
+    return STEP_COPIES * FLOAT32 * max(sizes)
+
+
+def slots_in_flight(config: RunConfig) -> int:
+    sync = config.semi_sync
+    return max(1, math.ceil(sync.overlap * fragment_count(sync) / config.island_sync_every))
+
+
+def keeps_sent_fragments(config: RunConfig) -> bool:
+    """Return whether the ranks of a streaming island hold each fragment in flight as it was sent, to rebase it."""
+    sync = config.semi_sync
+    return sync.keeps_overlap and sync.trains_during_slots and not sync.traits.hub_clock
+
+
+def shard_size(config: RunConfig, parameters: int, world: int) -> int:
+    """Return the number of parameters on each of ``world`` ranks."""
+    return math.ceil(parameters / max(1, world // config.parallelism.data_parallel_replicate_degree))
+
+
+def gateway_count(config: RunConfig, nodes: int) -> int:
+    gateways = config.island.gateways
+    return nodes if gateways == "per_node" else gateways
+
+
+def gateway_memory(config: RunConfig, parameters: int, gateways: int = 1) -> Bytes:
+    """Return what rank 0 holds beyond `rank_memory`. Other gateways hold the same, except for the peers' payloads."""
+    sync, state = config.semi_sync, stored_state(config, parameters) / gateways
+    if not state:
+        return {}
+    items = {"outer state": state, "outer state pinned by a save": state * _saves_in_background(config)}
+    if sync.traits.gossip:
+        copies = 2 + (codec_bytes(sync.codec) < FLOAT32)
+        return _nonzero(items | {"mixing buffers": copies * FLOAT32 * parameters})
+    (up, down), share = payload_bytes(sync, largest=True), _share_in_flight(config)
+    items["next version"] = share * state
+    # Between several gateways, the old and the new version are also copied to the edges of the tensors.
+    if temporaries := step_memory(config, parameters):
+        items["outer step"] = temporaries + 2 * share * state * (gateways > 1)
+    items["payloads"] = parameters * (_share_unmerged(config) * up + share * down) / gateways
+    items["transfer buffers"] = TRANSFER_BUFFERS
+    if config.transport.traits.peer_to_peer:
+        whole = 2 * up + down if has_owners(sync) else sync.num_islands * up
+        items["peers' payloads"] = max(0, share * parameters * whole - items["payloads"])
+    return _nonzero(items)
+
+
+def rank_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
+    """Return what each of an island's ``world`` ranks holds in host memory."""
+    traits = config.semi_sync.traits
+    shard = shard_size(config, parameters, world)
+    inner = inner_state(config, shard)
+    compares = traits.outer_loop and config.semi_sync.guard.judges_loss
+    return _nonzero(
+        {
+            "staging": FLOAT32 * shard * _share_unmerged(config) * (not traits.standalone),
+            "sent fragments": FLOAT32 * shard * _share_in_flight(config) * keeps_sent_fragments(config),
+            "reference parameters": FLOAT32 * shard * traits.hub_clock,
+            "the guard's comparison": shard * weight_bytes(config) * compares,
+            "checkpoint copy": inner * _saves_in_background(config),
+            "CPU offload": (inner + shard * weight_bytes(config)) * config.training.enable_cpu_offload,
+        }
+    )
+
+
+def node_memory(config: RunConfig, parameters: int, nodes: int, ranks: int, gpus: bool = True) -> Bytes:
+    """Return the memory of an island's first node, which needs the most. ``ranks`` is per node."""
+    gateways = gateway_count(config, nodes)
+    here = math.ceil(gateways / nodes)
+    items = {
+        name: size if name == "peers' payloads" else here * size
+        for name, size in gateway_memory(config, parameters, gateways).items()
+    }
+    items |= {name: ranks * size for name, size in rank_memory(config, parameters, nodes * ranks).items()}
+    # PyTorch's writer keeps each tensor that it has copied from a GPU until the rank's file is complete.
+    if gpus and config.checkpoint.enable and not config.training.enable_cpu_offload:
+        items["checkpoint copy"] = ranks * inner_state(config, shard_size(config, parameters, nodes * ranks))
+    return _nonzero(items | {"processes": ranks * RANK_PROCESS * gpus})
+
+
+def job_memory(job: Job, parameters: int) -> Bytes:
+    config = config_at(job.config, job.profile)
+    return node_memory(config, parameters, job.nodes, job.ranks, gpus=job.site.accelerator != "none")
+
+
+def island_disk(config: RunConfig, parameters: int, world: int = 1) -> Bytes:
+    checkpoint, debug = config.checkpoint, config.debug
+    logged = min(STRUCTURED_LOG * config.training.steps, debug.structured_logs_mb * 2**20 or math.inf)
+    logs = {"structured logs": world * logged * debug.enable_structured_logging}
+    if not checkpoint.enable:
+        return _nonzero({"scratch files of a heal": stored_state(config, parameters)} | logs)
+    # A heal's scratch files fit in the space of the checkpoint being written.
+    one = checkpoint_size(config, parameters)
+    kept = checkpoint.keep_latest_k or math.ceil(config.training.steps / checkpoint.interval)
+    checkpoints = {f"{kept} checkpoints": kept * one, "checkpoint being written": one}
+    return _nonzero(checkpoints | island_milestones(config, parameters) | logs)
+
+
+def rollback_leftovers(config: RunConfig, parameters: int) -> float:
+    """Return what a rollback past one milestone leaves at an island for good: its outer state, and that milestone."""
+    if not config.semi_sync.traits.shared_anchor:
+        return 0
+    milestone = outer_state(config, parameters) if island_milestones(config, parameters) else 0
+    return stored_state(config, parameters) + milestone
+
+
+def island_milestones(config: RunConfig, parameters: int) -> Bytes:
+    """Return the size of an island's milestones once their checkpoints are deleted."""
+    if not config.checkpoint.keep_latest_k:  # they share all files with the checkpoints
+        return {}
+    if config.semi_sync.traits.shared_anchor:
+        return _milestones(config, outer_state(config, parameters))
+    return _milestones(config, checkpoint_size(config, parameters))
+
+
+def _milestones(config: RunConfig, one: float) -> Bytes:
+    interval, keep = config.milestones.interval, config.milestones.keep
+    written = config.training.steps // interval if interval else 0
+    count = min(written, keep or written)
+    return _nonzero({f"{count} milestones": count * one})
+
+
+def has_hub(config: RunConfig) -> bool:
+    return config.transport.traits.uses_hub and config.semi_sync.traits.has_slots
+
+
+def hub_memory(config: RunConfig, parameters: int) -> Bytes:
+    """Return the total of the hub and its workers."""
+    sync, hub = config.semi_sync, config.hub
+    if not has_hub(config):
+        return {}
+    processes = HUB_PROCESS * (1 + hub.workers + len(hub.worker_urls))
+    if sync.traits.gossip:
+        return {
+            "undelivered messages": sync.num_islands * hub.relay_quota_mb * 2**20,
+            "processes": processes,
+        }
+    state, fragments = _hub_state(config, parameters), fragment_count(sync)
+    up, down = (parameters * each for each in payload_bytes(sync, largest=True))
+    open_share = 1 if sync.traits.hub_clock else _share_in_flight(config)
+    return {
+        "outer state": state,
+        "next version": state / fragments,
+        "payloads": open_share * (sync.num_islands * up + down),
+        "write backlog": min(hub.write_backlog_mb * 2**20, state + down) + (state + down) / fragments,
+        "processes": processes,
+    } | _nonzero({"outer step": step_memory(config, parameters) * max(1, hub.workers + len(hub.worker_urls))})
+
+
+def hub_disk(config: RunConfig, parameters: int) -> Bytes:
+    if not has_hub(config) or config.semi_sync.traits.gossip:
+        return {}
+    state, (_, down) = _hub_state(config, parameters), payload_bytes(config.semi_sync)
+    return {
+        "outer state": state,
+        "save in progress": state,
+        "result log": parameters * max(8 * config.hub.result_log_size, down),
+        "snapshots for joiners": state * min(2, config.semi_sync.num_islands - 1),
+    } | _milestones(config, outer_state(config, parameters))
+
+
+def _hub_state(config: RunConfig, parameters: int) -> float:
+    """Return the size of the outer state with the residual of the merged delta."""
+    return outer_state(config, parameters) + FLOAT32 * parameters * config.semi_sync.codec.has_result_feedback
+
+
+def _share_in_flight(config: RunConfig) -> float:
+    """Return the share of the model that has been sent and not yet applied."""
+    return slots_in_flight(config) / fragment_count(config.semi_sync)
+
+
+def _share_unmerged(config: RunConfig) -> float:
+    """Like ``_share_in_flight``, for an island's own deltas. A decoupled island sends all of them ahead through a spool."""
+    sends_ahead = config.semi_sync.traits.hub_clock and config.transport.traits.hub_files
+    return 1.0 if sends_ahead else _share_in_flight(config)
+
+
+def _saves_in_background(config: RunConfig) -> bool:
+    return config.checkpoint.enable and config.checkpoint.async_mode != "disabled"
+
+
+def _nonzero(items: Bytes) -> Bytes:
+    return {name: size for name, size in items.items() if size}

@@ -1,0 +1,205 @@
+"""Each source's share of a run's tokens, and how often the run reads it."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.ranges import PERCENTILES
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.data.reading.source_weights import stored_sequences, weights_if_known, weights_of
+from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.outer.samples.assignment import expand
+from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.slurm.sites.profiles import load_site
+from torchtitan_diloco.workflows.plan.batches import estimated_shares
+from torchtitan_diloco.workflows.plan.links import fragment_count
+from torchtitan_diloco.workflows.plan.scenario import DEFAULT_SITE, has_stated_size, tokens_per_step
+
+MOST_EPOCHS = 4
+"""Repeated data is nearly as good as new data up to here (Muennighoff et al. 2023, arXiv:2305.16264)."""
+_NAMED = 5  # sources in the warning
+
+
+@dataclass(frozen=True, slots=True)
+class SourceUse:
+    """A run's use of one source.
+
+    Attributes:
+        share: Of all tokens that the islands read; None if the weights follow sizes that are not known here.
+        tokens: The size of the part that is trained on; None if the corpus is not on this machine.
+        epochs: Those of its most often read shards; None without ``share`` or ``tokens``.
+    """
+
+    path: str
+    share: float | None
+    tokens: int | None
+    epochs: float | None
+
+
+@dataclass(slots=True)
+class _Corpus:
+    """One corpus, which islands may keep under different paths.
+
+    ``reads`` has the tokens that each island reads from it, and the shards that the island has.
+    """
+
+    path: str
+    tokens: int | None
+    reads: list[tuple[float, Sequence[int]]] = field(default_factory=list)
+
+
+def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[SourceUse]:
+    """Return the use of each source, if the islands read these numbers of tokens."""
+    views = [
+        (view, tokens) for i, tokens in island_tokens.items() if (view := for_island(config, i)).data.sources
+    ]
+    if not views:
+        return []
+    from torchtitan_diloco.data.reading.held_out import source_names  # slow: imports Arrow
+    from torchtitan_diloco.data.reading.mixture import shares_of
+
+    paths = {path for view, _ in views for path in view.data.paths}
+    sequences = {path: stored_sequences(path, config.training.seq_len) for path in paths}
+    are_weights_known = True
+    corpora: dict[str, list[_Corpus]] = defaultdict(list)
+    first = source_names(views[0][0].data.paths)
+    for view, tokens in views:
+        sources = view.data.sources
+        names = source_names(view.data.paths)
+        if config.data.shared and len(names) == len(first) and set(names) != set(first):
+            names = first  # the same corpora under other names
+        weights = weights_if_known(sources, [sequences[source.path] for source in sources])
+        are_weights_known &= weights is not None
+        shares = shares_of(dict(enumerate(weights or weights_of(sources, [1] * len(sources)))))
+        for number, source in enumerate(sources):
+            corpus = _find(corpora[names[number]], source.path, training_tokens(sequences[source.path], view))
+            corpus.reads.append((shares[number] * tokens, _shards(source, view.data.shards)))
+    found = [each for namesakes in corpora.values() for each in namesakes]
+    if not are_weights_known:
+        return [SourceUse(each.path, None, each.tokens, None) for each in found]
+    total = sum(tokens for _, tokens in views) or 1
+    return [
+        SourceUse(each.path, sum(read for read, _ in each.reads) / total, each.tokens, _epochs(each, config))
+        for each in found
+    ]
+
+
+def _shards(source: DataSource, count: int) -> Sequence[int]:
+    """Return the shards that an island may read. A share counts as the same part of them."""
+    if source.share:
+        chosen = set(expand(source.share))
+        return [shard for shard in range(count) if shard * PERCENTILES // count in chosen] or [0]
+    return expand(source.present) or range(count)
+
+
+def _find(namesakes: list[_Corpus], path: str, tokens: int | None) -> _Corpus:
+    """Corpora of one name count as one, unless their sizes are known to differ."""
+    for corpus in namesakes:
+        if None in (tokens, corpus.tokens) or tokens == corpus.tokens:
+            corpus.tokens = corpus.tokens or tokens
+            return corpus
+    namesakes.append(_Corpus(path, tokens))
+    return namesakes[-1]
+
+
+def _epochs(corpus: _Corpus, config: RunConfig) -> float | None:
+    """Return the epochs of the most often read shards, whether one island reads them or all take turns."""
+    if not corpus.tokens:
+        return None
+    reads = [(read, shards) for read, shards in corpus.reads if read]
+    parts = config.semi_sync.num_islands if _has_permanent_shards(config) else 1
+    per_shard = max((read * parts / len(shards) for read, shards in reads), default=0.0)
+    if reads and not config.semi_sync.traits.standalone:
+        held = {shard for _, shards in reads for shard in shards}
+        per_shard = max(per_shard, sum(read for read, _ in reads) / len(held))
+    return per_shard * config.data.shards / corpus.tokens
+
+
+def _has_permanent_shards(config: RunConfig) -> bool:
+    """Return whether each island keeps one in ``num_islands`` shards, even of a source that no other island reads."""
+    sync = config.semi_sync
+    if config.data.assignment == "elastic" or not sync.traits.outer_loop:
+        return False
+    return fragment_count(sync) > 1 or sync.overlap > 0 or sync.traits.hub_clock or sync.traits.gossip
+
+
+def training_tokens(sequences: int, config: RunConfig) -> int | None:
+    """Return the tokens that are not held out of a corpus with these `stored_sequences`; None if it has none."""
+    from torchtitan_diloco.data.reading.held_out import held_out_count
+
+    seq_len = config.training.seq_len
+    return max(0, sequences - held_out_count(sequences, config.data.held_out)) * seq_len or None
+
+
+def estimated_island_tokens(config: RunConfig, file: Path | None) -> dict[int, float]:
+    """Return the tokens that each island reads from its sources, from the run's file alone.
+
+    An island counts as one rank if the file states neither its size nor its global batch.
+    """
+    if not (config.data.sources or any("data.sources" in table.settings for table in config.islands)):
+        return {}
+    sync, training = config.semi_sync, config.training
+    ids = config.island_ids
+    views = {i: for_island(config, i) for i in ids}
+    at_full_length = {
+        i: training.steps * _batch_tokens(view, file) * view.island_sync_every / sync.sync_every
+        for i, view in views.items()
+    }
+    budget = training.tokens or training.cooldown_tokens
+    if budget and sync.traits.standalone:
+        return dict.fromkeys(ids, budget)
+    shares = {i: tokens / (sum(at_full_length.values()) or 1) for i, tokens in at_full_length.items()}
+    if sync.traits.hub_clock:  # islands step at their own speeds, and the fastest one counts the run's steps
+        by_speed = {each.island: each.tokens for each in estimated_shares(config, file)}
+        shares = by_speed if by_speed.keys() == shares.keys() else shares
+    total = budget or min((at_full_length[i] / shares[i] for i in ids if shares[i]), default=0)
+    return {i: share * total for i, share in shares.items()}
+
+
+def _batch_tokens(view: RunConfig, file: Path | None) -> int:
+    site = view.site_of(view.island.id)
+    for name in (site or DEFAULT_SITE, DEFAULT_SITE):
+        with suppress(UserError):  # the site's profile may be elsewhere
+            job = Job.of_island(view, load_site(name, file))
+            if has_stated_size(job) or view.training.global_batch_size > 0:
+                return tokens_per_step(job)
+    return view.training.local_batch_size * view.training.seq_len
+
+
+def source_lines(uses: Sequence[SourceUse]) -> Iterator[str]:
+    for each in uses:
+        if each.share is None:
+            yield f"Source {each.path}: its share follows the sizes of the sources, which are not all known here"
+            continue
+        size = (
+            "its size is not known here"
+            if each.epochs is None
+            else f"{_count(each.epochs)} epochs of its {each.tokens:,} tokens"
+        )
+        yield f"Source {each.path}: {100 * each.share:.3g}% of all tokens, {size}"
+
+
+def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[Finding]:
+    """Yield one warning for the sources that are repeated more than ``MOST_EPOCHS`` times."""
+    repeated = sorted(((each.epochs or 0, each.path) for each in uses), reverse=True)
+    named = [f"{path} for {_count(epochs)} epochs" for epochs, path in repeated if epochs > MOST_EPOCHS]
+    if not named:
+        return
+    more = f" and {len(named) - _NAMED} more sources" if len(named) > _NAMED else ""
+    remedy = "shorten the run or add data"
+    if any(each.share and (each.epochs or 0) <= MOST_EPOCHS for each in uses):
+        remedy = "lower the weight, or remove all weights to weigh the sources by their tokens"
+    yield (
+        Finding(
+            f"data.sources: the run repeats {', '.join(named[:_NAMED])}{more}, and data loses its value after about "
+            f"{MOST_EPOCHS}",
+            remedy,
+        )
+    )
+
+
+def _count(epochs: float) -> str:
+    return f"{epochs:,.0f}" if epochs >= 100 else f"{epochs:.3g}"

@@ -1,0 +1,218 @@
+"""The checks of ``selftest``. Each returns what it observed, or raises CheckFailed or Skipped."""
+
+import importlib.util
+import os
+import signal
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+
+from torchtitan_diloco.island.accelerator import VISIBLE
+from torchtitan_diloco.store.folder import RunPaths, step_name
+from torchtitan_diloco.workflows.run.devices import visible_gpus
+from torchtitan_diloco.workflows.run.selftest.fabric import FABRIC, judge
+from torchtitan_diloco.workflows.run.selftest.settings import MOST_RANKS, SETTINGS, for_reference, tiny_run
+from torchtitan_diloco.workflows.run.selftest.trial import Trial, require
+
+Options = dict[str, object]
+
+TOLERANCE = 0.02
+"""Largest relative difference between losses that should agree. GPUs compute in bfloat16 and the CPU in float32."""
+LEAST_GAIN = 0.02
+"""By how much the held-out loss must fall between two validations. Weight decay alone gains less."""
+
+HUB: Options = {"transport.kind": "hub"}
+PACED: Options = {"debug.pace_step_seconds": 0.25}
+STREAMING: Options = {"semi_sync.fragments": 2, "semi_sync.overlap": 1}
+METHODS: dict[str, Options] = {
+    "diloco": {"semi_sync.method": "diloco", **HUB, **STREAMING},
+    "local_sgd": {"semi_sync.method": "local_sgd"},
+    "decoupled": {
+        "semi_sync.method": "decoupled",
+        "semi_sync.decoupled.quorum": 2,
+        **HUB,
+        **STREAMING,
+        **PACED,
+    },
+    "gossip": {"semi_sync.method": "gossip", **HUB},
+    "sync": {"semi_sync.method": "sync"},
+    "sync-nccl": {"semi_sync.method": "sync", "transport.all_reduce": "nccl"},
+}
+ALONE: Options = {"semi_sync.method": "none", "islands": 1}
+ON_CPU = dict.fromkeys(VISIBLE, "")
+
+
+class Skipped(Exception):
+    """This machine cannot run the check."""
+
+
+@dataclass
+class Suite:
+    """Runs trials of two islands in one workspace, with two ranks each if there are four GPUs.
+
+    ``settings`` are the user's, by dotted key.
+    """
+
+    workspace: Path
+    environment: Mapping[str, str] = field(default_factory=dict)
+    timeout_s: float = 600.0
+    settings: Mapping[str, object] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.gpus = len(visible_gpus({**os.environ, **self.environment}).names)
+        self.ranks = MOST_RANKS if self.gpus >= 2 * MOST_RANKS else 1
+        self._reference: Trial | None = None
+
+    def trial(self, name: str, options: Options, environment: Mapping[str, str] | None = None) -> Trial:
+        variables = {**self.environment, **(environment or {})}
+        trial = Trial(self.workspace, name, {"ranks": self.ranks, **options}, variables, self.timeout_s)
+        if not self.settings:
+            return trial
+        is_reference = environment == ON_CPU
+        file = self.workspace.absolute() / ("reference.toml" if is_reference else SETTINGS)
+        settings = for_reference(self.settings) if is_reference else self.settings
+        file.write_text(tiny_run(settings), encoding="utf-8")
+        return replace(trial, config=file)
+
+    def comparable(self, name: str, options: Options, environment: Mapping[str, str] | None = None) -> Trial:
+        """Return a trial that starts from the reference's weights. Random initialization depends on the device."""
+        weights = RunPaths("initial").island(0).checkpoint / step_name(1)
+        start: Options = {"checkpoint.initial_load_path": str(weights)}
+        return self.trial(name, start | options, environment)
+
+    def reference(self) -> Trial:
+        """Return DiLoCo's run on the CPU, training it on the first call."""
+        if self._reference is None:
+            self.trial("initial", {**ALONE, "ranks": 1, "training.steps": 1}, ON_CPU).run()
+            self._reference = self.comparable("cpu", METHODS["diloco"], ON_CPU).run()
+        return self._reference
+
+
+def require_learning(trial: Trial) -> str:
+    first, last = min(trial.losses().items())[1], trial.held_out_loss
+    require(
+        last < first - 0.5, f"the held-out loss is {last:.3f}, after a first training loss of {first:.3f}"
+    )
+    return f"loss {first:.3f} at first, {last:.3f} held out"
+
+
+def require_same_losses(trial: Trial, reference: Trial) -> str:
+    worst = 0.0
+    for kind in ("inner", "validation"):
+        losses = trial.losses(kind)
+        for step, expected in reference.losses(kind).items():
+            require(step in losses, f"step {step} has no {kind} loss")
+            worst = max(abs(losses[step] / expected - 1), worst)
+            require(
+                worst <= TOLERANCE,
+                f"step {step} has {kind} loss {losses[step]:.3f}, but {expected:.3f} on the CPU",
+            )
+    return f"losses within {worst:.2%} of the CPU run"
+
+
+def cpu(suite: Suite) -> str:
+    return require_learning(suite.reference())
+
+
+def require_steady_gains(trial: Trial) -> str:
+    losses = sorted(trial.losses("validation").items())
+    for (earlier, before), (later, after) in pairwise(losses):
+        require(
+            after < before - LEAST_GAIN,
+            f"the model stopped learning: held-out loss {before:.3f} at step {earlier}, and {after:.3f} at step {later}",
+        )
+    return f"held-out losses {', '.join(f'{loss:.3f}' for _, loss in losses)}"
+
+
+def learning(suite: Suite) -> str:
+    """Require that the weights keep learning after syncs and validations, in a new job and in a resumed one."""
+    # With one island and no outer momentum, only this island's steps can lower the loss.
+    # The rate is low and constant, so that the loss does not level off.
+    options: Options = {
+        "islands": 1,
+        "semi_sync.outer.lr": 1.0,
+        "semi_sync.outer.momentum": 0.0,
+        "optimizer.lr": 5e-3 if suite.settings.get("optimizer.name") == "Muon" else 1.5e-3,
+        "lr_scheduler.decay_ratio": 0.0,
+    }
+    for steps in (16, 32):
+        trial = suite.trial("learning", HUB | options | {"training.steps": steps}).run()
+    trained = [event["step"] for event in trial.events(0, "inner")]
+    require(trained == [*range(1, 33)], f"resumed after step 16, and trained steps {trained} in all")
+    return f"one island kept learning through syncs, validations and a resume: {require_steady_gains(trial)}"
+
+
+def method(suite: Suite, name: str) -> str:
+    """Train two islands. The launcher fails if their global parameters differ."""
+    options = METHODS[name]
+    if "transport.kind" not in options and importlib.util.find_spec("torchft") is None:
+        raise Skipped("needs torchft")
+    if "transport.all_reduce" in options and suite.gpus < 2:
+        raise Skipped("needs two GPUs")
+    reference = suite.reference()
+    trial = suite.comparable(name, options).run()
+    require(trial.joint_rounds(0), "no slot merged the work of both islands")
+    return require_same_losses(trial, reference) if name == "diloco" else require_learning(trial)
+
+
+def resume(suite: Suite) -> str:
+    """Stop after an asynchronous save, resume, and compare with the uninterrupted run. Then check `learning`."""
+    reference = suite.reference()
+    mode = "async_with_pinned_mem" if suite.gpus else "async"
+    saving: Options = {
+        "checkpoint.async_mode": mode,
+        "checkpoint.interval": 5,
+        "debug.pace_step_seconds": 0.5,
+    }
+    trial = suite.comparable("resume", METHODS["diloco"] | saving)
+    with trial.running():
+        trial.wait_for(lambda: len(trial.events(0, "inner")) > 5, "six steps")
+        trial.stop()
+    stopped = max(trial.losses())
+    steps = [event["step"] for event in trial.run().events(0, "inner")]
+    require(steps == [*reference.losses()], f"stopped at step {stopped}, and trained steps {steps} in all")
+    loss, expected = trial.held_out_loss, reference.held_out_loss
+    seen = (
+        f"resumed at step {stopped}; held-out loss {loss:.3f}, and {expected:.3f} on the CPU without a stop"
+    )
+    require(abs(loss / expected - 1) <= TOLERANCE, seen)
+    return f"{seen}\n{learning(suite)}"
+
+
+def rejoin(suite: Suite, name: str = "diloco", options: Options | None = None) -> str:
+    """Kill an island that has no checkpoint. It has to heal from the run and contribute again."""
+    endless: Options = {"training.steps": 100_000, "checkpoint.interval": 100_000, "max-restarts": 1}
+    trial = suite.trial(f"rejoin-{name}", METHODS[name] | PACED | endless | (options or {}))
+    with trial.running():
+        trial.wait_for(
+            lambda: any(one["step"] >= 16 for one in trial.joint_rounds(1)), "slots with both islands"
+        )
+        killed = trial.events(1, "start")[-1]["incarnation"]
+        trial.signal_ranks(1, signal.SIGKILL)
+        trial.wait_for(
+            lambda: trial.joint_rounds(1)[-1]["incarnation"] != killed, "island 1 to contribute again"
+        )
+        trial.stop()
+    steps = trial.events(1, "inner")
+    healed = next(event for event in steps if event["incarnation"] != killed)
+    seen = f"rejoined at step {healed['step']} with loss {healed['loss']:.3f}, from {steps[0]['loss']:.3f} at first"
+    require(healed["loss"] < steps[0]["loss"] - 0.5, seen)
+    return seen
+
+
+def fabric(suite: Suite) -> str:
+    """Judge the collectives that the Slurm job has sent between its nodes."""
+    if not (suite.workspace / FABRIC).exists():
+        raise Skipped("needs a Slurm job of several nodes; give --site NAME and --nodes 2")
+    return judge(suite.workspace / FABRIC)
+
+
+CHECKS: dict[str, Callable[[Suite], str]] = {
+    "cpu": cpu,
+    **{name: partial(method, name=name) for name in METHODS},
+    "resume": resume,
+    "rejoin": rejoin,
+    FABRIC: fabric,
+}
