@@ -21,15 +21,15 @@ from torch import nn
 
 from harness.sites import Site, virtual_network
 from harness.virtual_feed import LeasedFeed
-from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.config.schema.diloco import DataSource, IslandConfig, SemiSyncConfig
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.config.schema.semi_sync import DecoupledConfig
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.divided.building import divide
 from torchtitan_diloco.data.divided.index import SHARDS, load_division
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.workflows.plan.corpus_shares import side_by_side
+from torchtitan_diloco.workflows.plan.storage import side_by_side
 
 SPEEDS = (1.0, 0.32, 0.19)
 SEQ_LEN = 16

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.workflows.plan.resources import gateway_memory, rank_memory
 

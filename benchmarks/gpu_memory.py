@@ -26,8 +26,8 @@ from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.island import muon
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import Trainer
-from torchtitan_diloco.workflows.plan.gpu_memory import tensor_memory
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
+from torchtitan_diloco.workflows.plan.resources import tensor_memory
 
 RECIPES = Path(__file__).parents[1] / "train_configs"
 SETTINGS = (

@@ -54,7 +54,7 @@ from harness.guarded_runs import (
 )
 from harness.virtual_run import VirtualRun
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.guard import GuardConfig
+from torchtitan_diloco.config.schema.semi_sync import GuardConfig
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard
 

@@ -21,7 +21,7 @@ import torch
 from benchmarks.paired import machine, require_counts
 from harness.recipe_hub import SIZES, measure_hub, scaled_recipe
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.workflows.plan.link import Link
+from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
 from torchtitan_diloco.workflows.plan.timing import predict

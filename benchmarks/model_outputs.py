@@ -20,7 +20,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig, TrainingConfig
-from torchtitan_diloco.outer.model_outputs import distance, tolerance
+from torchtitan_diloco.outer.spec import distance, tolerance
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.model.outputs import measure, score
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from harness.measured_settings import LOCAL_RUN
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.workflows.plan.link import Link
+from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.scenario import Scenario, build_scenario
 from torchtitan_diloco.workflows.plan.timing import predict
 

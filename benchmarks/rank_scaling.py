@@ -37,18 +37,17 @@ from benchmarks.forked_island import NODE, BackgroundTime, on_ranks
 from benchmarks.paired import machine
 from harness.scale_inputs import SEQ_LEN, TOKENIZER, write_corpus
 from torchtitan_diloco.config.schema.run import DataSource
-from torchtitan_diloco.data.mapping import on_demand
-from torchtitan_diloco.data.reading.read_ahead import ReadAhead
+from torchtitan_diloco.data.corpus import on_demand
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.data.reading.streams import Source
-from torchtitan_diloco.data.reading.walk import Walk
+from torchtitan_diloco.data.reading.walk import ReadAhead, Walk
 from torchtitan_diloco.island import rank_pool
 from torchtitan_diloco.island.data_path import BackgroundDataPath, Gather, gathered
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import whole_model
 from torchtitan_diloco.outer.sharded import Extent
-from torchtitan_diloco.semi_sync.gateways.checksum import ShardedChecksum
+from torchtitan_diloco.semi_sync.gateways.storage import ShardedChecksum
 from torchtitan_diloco.util.runtime import in_background
 
 FLAG_RANKS = 32

@@ -25,7 +25,7 @@ from harness.hub_islands import RUN, HubIsland, together
 from harness.spool_mirror import Mirror, files
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 
 

@@ -153,7 +153,7 @@ class Ours(Island):
             SemiSyncConfig,
             TransportConfig,
         )
-        from torchtitan_diloco.config.schema.guard import GuardConfig
+        from torchtitan_diloco.config.schema.semi_sync import GuardConfig
         from torchtitan_diloco.exchange.gloo.transport import GlooTransport
         from torchtitan_diloco.island.group import IslandGroup
         from torchtitan_diloco.island.lifecycle.drain import DrainFlag

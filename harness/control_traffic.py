@@ -20,17 +20,15 @@ import torch
 import xxhash
 
 from harness.hub_islands import RUN, fragments_of, settings_of
-from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
-from torchtitan_diloco.config.schema.semi_sync import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, DecoupledConfig
 from torchtitan_diloco.exchange.hub_client.slots import POLL_S
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.net.http.client import CHECKSUM, INCARNATION, ISLAND
 from torchtitan_diloco.net.http.client import RUN as RUN_HEADER
-from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.hub_messages import RunSpec, state_key
 from torchtitan_diloco.net.hub_protocol import Admit, Heartbeat, Join, PollLog, PollRounds
-from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.samples.assignment import lasting_share

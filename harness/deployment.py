@@ -19,16 +19,16 @@ from harness.clock import ProcessClock
 from harness.links import Https, Spool, receive
 from harness.virtual_network import MemoryStore, route
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.operator_routes import Rollbacks
 from torchtitan_diloco.hub.spool import SpoolReader
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.result_log import ResultLog
+from torchtitan_diloco.hub.storage.store import DiskPolicy
 from torchtitan_diloco.hub.watches import Watches
 from torchtitan_diloco.net import spool_files
-from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_commands import Entry
 
 CLIENT = "exchange.hub_client."
 STEP_S = 2.0

@@ -26,15 +26,15 @@ from harness.sites import Site, setup_of, virtual_network
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.errors import Rejected
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
-from torchtitan_diloco.hub.core import screening
+from torchtitan_diloco.hub.core import submissions
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.outer import outliers
 from torchtitan_diloco.semi_sync import make_method
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
-from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
 from torchtitan_diloco.semi_sync.methods.gossip import gateway
+from torchtitan_diloco.semi_sync.outer_loop import global_model
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 from torchtitan_diloco.store.amendment_requests import ask
 
@@ -262,7 +262,7 @@ def _ratios() -> Iterator[list[float]]:
 
     with (
         mock.patch.object(outliers, "judge", recording),
-        mock.patch.object(screening, "judge", recording),
+        mock.patch.object(submissions, "judge", recording),
         mock.patch.object(outliers.DeltaReport, "is_exempt", property(lambda delta: delta.mode == "off")),
     ):
         yield seen

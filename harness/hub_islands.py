@@ -15,11 +15,11 @@ from torchtitan_diloco.config.schema.diloco import (
 )
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
-from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.compression import Compressor
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from torchtitan_diloco.config.schema.guard import GuardConfig
+from torchtitan_diloco.config.schema.semi_sync import GuardConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard

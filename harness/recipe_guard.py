@@ -12,7 +12,7 @@ from harness.guarded_runs import Case, Island, Result
 from harness.settings import recipe_tables
 from harness.simulation import RECIPE
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.workflows.plan.link import Link
+from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
 from torchtitan_diloco.workflows.run.sweep.grid import flatten
 

@@ -143,7 +143,7 @@ def write_hubs(slots_by_folder: dict[str, int]) -> None:
 def start_hub(folder: str) -> None:
     importlib.import_module("torchtitan_diloco.hub.server")
     from torchtitan_diloco.hub.core.coordinator import Hub
-    from torchtitan_diloco.hub.core.timeouts import Timeouts
+    from torchtitan_diloco.hub.core.membership import Timeouts
     from torchtitan_diloco.hub.storage.store import FileStore
 
     assert Hub(Timeouts(5.0), FileStore(Path(folder))).run.state is not None

@@ -32,16 +32,15 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.core.slot import MergeJob
-from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
+from torchtitan_diloco.hub.storage.store import DiskPolicy
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.workflows.plan import resources, timing
-from torchtitan_diloco.workflows.plan.link import Link
-from torchtitan_diloco.workflows.plan.links import fragment_count, traffic
-from torchtitan_diloco.workflows.plan.saving import saves
+from torchtitan_diloco.workflows.plan.links import Link, fragment_count, traffic
 from torchtitan_diloco.workflows.plan.scenario import Scenario, build_scenario
+from torchtitan_diloco.workflows.plan.timing import saves
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 VALUES = 1024  # per fragment of the tiny model

@@ -15,7 +15,7 @@ from torchtitan_diloco.config.schema.diloco import (
     TransportConfig,
 )
 from torchtitan_diloco.exchange import make_transport
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync import make_method

@@ -3,9 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.streams import Source
-from torchtitan_diloco.data.reading.walk import Batch, Walk
+from torchtitan_diloco.data.reading.walk import Batch, LeaseWalk, Walk
 
 
 class LeasedFeed:

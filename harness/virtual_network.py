@@ -15,14 +15,13 @@ import torch
 
 from harness.virtual_clock import VirtualClock
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.hub_client.connection import Connection
+from torchtitan_diloco.exchange.hub_client.connection import Connection, WithdrawalTimeout
 from torchtitan_diloco.exchange.hub_client.follower import Follower, HubView
-from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout
 from torchtitan_diloco.exchange.hub_client.slots import Offer, SlotExchange
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.storage.store import NoStore, Snapshot, StoredState
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError

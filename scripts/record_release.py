@@ -112,7 +112,7 @@ def record_interface(release: Path, output: Path) -> None:
     from torchtitan_diloco.cli import COMMANDS
     from torchtitan_diloco.config.schema.run import RunConfig
     from torchtitan_diloco.outer.registry import SHIPPED
-    from torchtitan_diloco.slurm.sites.schema import Site
+    from torchtitan_diloco.slurm.sites.profiles import Site
     from torchtitan_diloco.train import import_trainer
 
     import_trainer()

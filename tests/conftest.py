@@ -30,7 +30,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.helpers import fork_server
 from tests.helpers.seeds import SEED
-from torchtitan_diloco.net import account_tokens
+from torchtitan_diloco.net import tokens
 from torchtitan_diloco.util import runtime
 from torchtitan_diloco.util.versions import V04
 
@@ -55,8 +55,8 @@ if "XDG_CACHE_HOME" not in os.environ:
 
 # The account's tokens stay out of the home folder too. Each process that starts tests has its own.
 TOKENS = tempfile.TemporaryDirectory(prefix="tests-tokens-")
-os.environ[account_tokens.FOLDER] = TOKENS.name
-account_tokens.account_token()  # the ordinary user of the Slurm tests can read it, but could not make it
+os.environ[tokens.FOLDER] = TOKENS.name
+tokens.account_token()  # the ordinary user of the Slurm tests can read it, but could not make it
 
 TIMEOUTS_S = {"unit": 600, "exhaustive": 600, "integration": 600, "slurm": 600}
 """Folder below tests/ (also a marker) -> default timeout. It catches hangs and says nothing about speed."""

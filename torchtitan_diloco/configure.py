@@ -7,24 +7,22 @@ from copy import deepcopy
 from dataclasses import fields
 from typing import Any
 
-from torchtitan_diloco.config.dump import drop_unwritable
 from torchtitan_diloco.config.hf_config import chosen_rope
 from torchtitan_diloco.config.load import Resolved
+from torchtitan_diloco.config.resolved import drop_unwritable
 from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import as_data
+from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
-from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
-from torchtitan_diloco.config.validation.titan import require_supported
+from torchtitan_diloco.config.validation.titan import graphs_off_note, require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.outer.samples import first_sequence
-from torchtitan_diloco.outer.spec import TITAN_SERIES
-from torchtitan_diloco.store.migrations.defaults import RECORDED
+from torchtitan_diloco.outer.samples import assignment
+from torchtitan_diloco.outer.spec import TITAN_SERIES, RunDefaults, Source
+from torchtitan_diloco.store.migrations.settings import RECORDED
 from torchtitan_diloco.store.model_record import BOS, LONGEST_SEQUENCE
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
@@ -51,10 +49,9 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         lockstep_agreement,
     )
     from torchtitan_diloco.data.reading.chat import chat_file
-    from torchtitan_diloco.data.reading.run_sources import held_out_placement
-    from torchtitan_diloco.outer.identity import CHAT_ENCODING, HELD_OUT_FROM
-    from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
-    from torchtitan_diloco.titan.loaders.held_out_loader import HeldOutLoader
+    from torchtitan_diloco.data.reading.samples import held_out_placement
+    from torchtitan_diloco.outer.spec import CHAT_ENCODING, HELD_OUT_FROM
+    from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader, HeldOutLoader
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
     cooldown = config.training.cooldown_tokens
@@ -154,7 +151,7 @@ def _island_settings(resolved: Resolved, quiet: bool) -> RunConfig:
     require_allocated_gpus()
     require_supported(resolved.config)
     cpu.install()
-    from torchtitan_diloco.config.cooldown import with_cooldown
+    from torchtitan_diloco.config.branches import with_cooldown
     from torchtitan_diloco.titan.checkpoint.model_check import check_outer_plugin
     from torchtitan_diloco.titan.own_code.checks import require_loader_parts
 
@@ -177,14 +174,14 @@ def _warns(quiet: bool) -> bool:
 
 def _recorded(config: RunConfig, defaults: RunDefaults, corpora: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that the island's checkpoints keep."""
-    from torchtitan_diloco.data.reading.context_length import longest_sequence
-    from torchtitan_diloco.data.reading.run_sources import CORPORA
+    from torchtitan_diloco.data.reading.branches import longest_sequence
+    from torchtitan_diloco.data.reading.samples import CORPORA
 
     settings = recorded_settings(config)
     settings |= {CORPORA: corpora, LONGEST_SEQUENCE: longest_sequence(config), RECORDED: defaults.values}
     record = resumed_record(config) if is_user_base(config.job.base) else None
-    if first := record and record.settings.get(first_sequence.RECORDED):
-        settings[first_sequence.RECORDED] = first
+    if first := record and record.settings.get(assignment.RECORDED):
+        settings[assignment.RECORDED] = first
     return settings
 
 
@@ -196,8 +193,7 @@ def own_code_findings(config: RunConfig) -> list[Finding]:
     cpu.install()
     from torchtitan_diloco.data.reading.chat import chat_file
     from torchtitan_diloco.island.resume_rules import require_same_model
-    from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
-    from torchtitan_diloco.titan.loaders.held_out_loader import HeldOutLoader
+    from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader, HeldOutLoader
     from torchtitan_diloco.titan.model.identity import architecture
 
     config = deepcopy(config)
@@ -246,8 +242,7 @@ def _translate(config: RunConfig, **given: Any) -> Any:
 
 
 def _base_findings(config: RunConfig, trainer: Any) -> list[Finding]:
-    from torchtitan_diloco.titan.own_code.checks import part_notes, require_usable_parts
-    from torchtitan_diloco.titan.own_code.own_changes import change_notes
+    from torchtitan_diloco.titan.own_code.checks import change_notes, part_notes, require_usable_parts
 
     require_usable_parts(config, trainer)
     return [*change_notes(config, trainer), *part_notes(config, trainer)]
@@ -269,8 +264,7 @@ def _flavor_version(config: RunConfig) -> Any:
 
 def _open_corpora(config: RunConfig) -> dict[str, Any]:
     """Open the sources once for all loaders, warn of added ones, and return their identities."""
-    from torchtitan_diloco.data.reading.run_sources import added_sources, identities, open_sources
-    from torchtitan_diloco.data.reading.samples import keep_open
+    from torchtitan_diloco.data.reading.samples import added_sources, identities, keep_open, open_sources
 
     opened = open_sources(config)
     keep_open(opened)

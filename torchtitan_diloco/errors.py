@@ -4,7 +4,9 @@ import errno
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, TypeVar
+
+# JOINED errors
 
 FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing|file write failed|unexpected pos \d+ vs \d+")
 """Messages of torch 2.14.1's zip writer for a failed write, which omit the cause.
@@ -113,7 +115,7 @@ class OtherDefaults(UserError):
     """The run began with other defaults. The island reads its file again with them, and joins once more.
 
     Attributes:
-        defaults: The run's ``outer.defaults.RunDefaults``.
+        defaults: The run's ``outer.spec.RunDefaults``.
     """
 
     def __init__(self, defaults: Any) -> None:
@@ -198,3 +200,20 @@ def causes(error: BaseException) -> Iterator[BaseException]:
             [f[0] for f in failures.values() if isinstance(f, tuple)] if isinstance(failures, dict) else []
         )
         ahead += [e for e in (cause.__cause__, cause.__context__) if e is not None]
+
+
+# JOINED tracebacks
+# Keep handled exceptions from holding transfer buffers while the garbage collector is off.
+
+E = TypeVar("E", bound=BaseException)
+
+
+def drop_tracebacks(error: E) -> E:
+    """Remove the tracebacks of an expected error and of its causes, and return the error.
+
+    An exception stored in a future or a local variable forms a reference cycle with its traceback. The cycle keeps the
+    variables of every calling frame alive, and TorchTitan disables automatic garbage collection.
+    """
+    for cause in causes(error):
+        cause.__traceback__ = None
+    return error

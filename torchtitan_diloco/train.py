@@ -4,7 +4,7 @@
 """
 
 from torchtitan_diloco.island.lifecycle.drain import is_draining, listen
-from torchtitan_diloco.net.account_tokens import fall_back_to
+from torchtitan_diloco.net.tokens import fall_back_to
 from torchtitan_diloco.util.versions import require_supported_pair
 
 if __name__ == "__main__":
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.load import Resolved, load_again, load_config, take_config_file
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.config_timeouts import stuck_limit_s, timeouts
+from torchtitan_diloco.config.validation.timeouts import stuck_limit_s, timeouts
 from torchtitan_diloco.errors import (
     HubRefusal,
     JobTooShort,
@@ -41,27 +41,24 @@ from torchtitan_diloco.island.accelerator import (
     has_allocated_gpus,
     require_allocated_gpus,
 )
-from torchtitan_diloco.island.lifecycle.failures import classify_failure
+from torchtitan_diloco.island.lifecycle.failures import classify_failure, threads_watched
 from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
-from torchtitan_diloco.island.lifecycle.stacks import StackWriter
-from torchtitan_diloco.island.lifecycle.thread_watch import threads_watched
-from torchtitan_diloco.island.lifecycle.watchdog import watched
+from torchtitan_diloco.island.lifecycle.watchdog import StackWriter, watched
 from torchtitan_diloco.net.reachability import await_lighthouse, moved_address
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
-from torchtitan_diloco.observe.milestone_command import following
-from torchtitan_diloco.observe.publishers import HANDS_OVER, IslandPublisher, runs_at_island
+from torchtitan_diloco.observe.milestone_command import HANDS_OVER, IslandPublisher, following, runs_at_island
 from torchtitan_diloco.observe.reading import HUB, SHORT_JOB, read_state
-from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.store.command_progress import forget_command
+from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.store.commit_marker import last_checkpoint
 from torchtitan_diloco.store.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths
+from torchtitan_diloco.store.milestones import forget_command
 from torchtitan_diloco.util.logs import hush_clients
 from torchtitan_diloco.util.network import interface_between_nodes
 from torchtitan_diloco.util.process import LAUNCHER_PID, die_with_parent, quick_imports
 from torchtitan_diloco.util.runtime import describe_failure
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.check.preflight.toolchain import explain_failure
+from torchtitan_diloco.workflows.check.preflight.software import explain_failure
 
 if TYPE_CHECKING:
     from torchtitan_diloco.trainer import DiLoCoTrainer
@@ -238,7 +235,7 @@ def end(code: int) -> NoReturn:
 def import_trainer() -> None:
     """Import the trainer, TorchTitan and torch.
 
-    On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.v03.attention``) but still wraps it in ``torch.compile``
+    On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.v03.cpu``) but still wraps it in ``torch.compile``
     at import, which would make torch 2.14.1 load its compiler.
     """
     require_supported_pair()
@@ -278,8 +275,8 @@ def train(trainer: "DiLoCoTrainer") -> None:
     """Train while watching the threads, the progress and the disk, and then close the trainer."""
     import torch
 
-    from torchtitan_diloco.island.lifecycle.disk_watch import DiskWatch
-    from torchtitan_diloco.workflows.check.preflight.disk_space import left_by_quota
+    from torchtitan_diloco.island.lifecycle.failures import DiskWatch
+    from torchtitan_diloco.workflows.check.preflight.paths import left_by_quota
 
     try:
         limit_s = stuck_limit_s(
@@ -415,7 +412,7 @@ class IslandProcess:
         """Report a failure of the start-up, which the hub would otherwise take for a wait in the queue."""
         is_ours = os.environ.get("RANK") == "0" and not isinstance(error, LeaseHeld)
         if is_ours and self._resolved and self._folder and not self._has_trainer:
-            from torchtitan_diloco.net.report_sender import report_failure
+            from torchtitan_diloco.net.reports import report_failure
 
             reason = str(error) if code else f"{type(error).__name__}: {error}"
             report_failure(

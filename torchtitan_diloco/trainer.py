@@ -21,26 +21,23 @@ from torchtitan.components.checkpointer import DATALOADER
 
 from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import HubUnavailable, Rejected, Resumable, RunEnded
-from torchtitan_diloco.island import frozen
+from torchtitan_diloco.island import parameters
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
-from torchtitan_diloco.island.bad_steps import StepSkipper
 from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.island.muon import choose_products, create_stage_groups
 from torchtitan_diloco.island.slow_ranks import SlowRankWatch
-from torchtitan_diloco.island.step_checks import LearningCheck
+from torchtitan_diloco.island.step_checks import LearningCheck, StepSkipper
 from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.observe.reading import HUB
 from torchtitan_diloco.outer.history.rollback import Rollback
-from torchtitan_diloco.outer.identity import as_settings
-from torchtitan_diloco.outer.samples import first_sequence
-from torchtitan_diloco.outer.spec import FROZEN
+from torchtitan_diloco.outer.samples import assignment
+from torchtitan_diloco.outer.spec import FROZEN, as_settings
 from torchtitan_diloco.semi_sync.data.end_of_data import leave_without_data
-from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
-from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
+from torchtitan_diloco.semi_sync.outer_loop import OuterLoop, global_model
 from torchtitan_diloco.store.events import FEWER_NODES, INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import (
@@ -52,33 +49,40 @@ from torchtitan_diloco.titan.api import (
     local_batch_size,
 )
 from torchtitan_diloco.titan.checkpoint.branch import BranchRecord, start_branch
-from torchtitan_diloco.titan.checkpoint.load_step import LoadStepCheck
 from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.checkpoint.model_check import record_model
-from torchtitan_diloco.titan.checkpoint.optimizer_state import keep_hyperparameters
-from torchtitan_diloco.titan.checkpoint.state_precision import keep_state_precision
+from torchtitan_diloco.titan.checkpoint.optimizer_state import keep_hyperparameters, keep_state_precision
+from torchtitan_diloco.titan.checkpoint.selection import LoadStepCheck
 from torchtitan_diloco.titan.cuda_graphs import GraphSafeTrainer
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
-from torchtitan_diloco.titan.loaders.loader_position import count_batches, skip_merged_batches
-from torchtitan_diloco.titan.loaders.upstream import partition_training_data
-from torchtitan_diloco.titan.lr_schedule import (
+from torchtitan_diloco.titan.loaders.upstream import (
+    count_batches,
+    partition_training_data,
+    skip_merged_batches,
+)
+from torchtitan_diloco.titan.method_setup import (
+    build_setup,
+    early_download,
+    ends_run,
+    restore_method,
+    start_fields,
+    start_reporter,
+)
+from torchtitan_diloco.titan.metrics import IslandMetrics
+from torchtitan_diloco.titan.model import outputs
+from torchtitan_diloco.titan.model.identity import architecture
+from torchtitan_diloco.titan.model.loss import last_stage_loss
+from torchtitan_diloco.titan.optimizers import (
     ScheduleScale,
     apply_schedule,
     hold_at_end,
     move_schedule,
     require_lambda_schedule,
 )
-from torchtitan_diloco.titan.method_setup import build_setup, early_download, ends_run, restore_method
-from torchtitan_diloco.titan.metrics import IslandMetrics
-from torchtitan_diloco.titan.model import outputs
-from torchtitan_diloco.titan.model.identity import architecture
-from torchtitan_diloco.titan.model.pipeline import last_stage_loss
-from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
+from torchtitan_diloco.titan.own_code.checks import FoldedData, ending_together, first_digest
 from torchtitan_diloco.titan.own_code.classes import overridden
-from torchtitan_diloco.titan.own_code.own_loader import FoldedData, ending_together, first_digest
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
-from torchtitan_diloco.titan.train_timeout import TrainTimeout
-from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig, TrainTimeout
 from torchtitan_diloco.util.logs import without_message
 
 logger = logging.getLogger(__name__)
@@ -242,7 +246,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             record = BranchRecord(self.method, setup)
 
             def outer_state() -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-                state = frozen.marked(self.method.state(), setup.parameters)
+                state = parameters.marked(self.method.state(), setup.parameters)
                 return record.added_to(state, self.step)
 
             self.checkpointer.connect(outer_state, self.method.checkpoint_revision, self.trace, self.drain)
@@ -280,7 +284,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self.checkpointer.keep_earlier_final_milestone()
         # Frozen parameters are never exchanged, so the join checks that all islands have loaded the same ones.
         if self._exchanged.omitted:
-            self.config.agreement[FROZEN] = frozen.checksum(self._exchanged)
+            self.config.agreement[FROZEN] = parameters.checksum(self._exchanged)
         asked, is_loaded = getattr(self.checkpointer, "asked_step", (-1, False))
         self._load_step = LoadStepCheck(
             self.trace, self.method, asked, is_loaded, self.config.semi_sync.sync_every
@@ -417,11 +421,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if self.step == 0 or getattr(self.checkpointer, "began_with", None):
             digest = first_digest(batches.peek(), config.training.seq_len)
             if digest := self.group.broadcast(digest):
-                settings[first_sequence.RECORDED] = first_sequence.FirstSequence(
+                settings[assignment.RECORDED] = assignment.FirstSequence(
                     island=config.island.id, digest=digest, loader_ranks=config.loader_ranks
                 )
-        if recorded := settings.get(first_sequence.RECORDED):
-            config.agreement[first_sequence.SETTING] = recorded
+        if recorded := settings.get(assignment.RECORDED):
+            config.agreement[assignment.SETTING] = recorded
 
     def _attempt(self, data_iterator: Iterator[Batch], step: int) -> None:
         """Run TorchTitan's training step. The method calls this again if it discards the step."""

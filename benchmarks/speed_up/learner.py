@@ -15,8 +15,8 @@ from harness.sites import Site
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.muon import split_group
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
+from torchtitan_diloco.semi_sync.outer_loop import global_model
 
 
 class Learner:

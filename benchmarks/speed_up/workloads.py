@@ -8,7 +8,7 @@ import torch
 
 from benchmarks.speed_up.arms import Model
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.joined import Samples
+from torchtitan_diloco.data.corpus import Samples
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.island.parameters import canonical_tensors

@@ -102,7 +102,7 @@ def _device_count() -> int:
 
 
 PATCHES = {
-    "torchtitan_diloco.titan.loaders.even_batches": _end_of_validation,
+    "torchtitan_diloco.titan.loaders.partition": _end_of_validation,
     "torch._inductor.runtime.triton_heuristics": _no_autotuning,
     "triton": _compile_in_turns,
 }

@@ -10,10 +10,10 @@ from tests.helpers.islands import run_to_the_end
 from tests.helpers.jobs import one_world
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
-from torchtitan_diloco.data.auditing.leased import committed_positions
+from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.data.auditing.history import committed_positions
 from torchtitan_diloco.data.auditing.ledger import read_ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.store.folder import IslandPaths
 

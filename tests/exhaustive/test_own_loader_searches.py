@@ -13,7 +13,7 @@ from tests.helpers.liveness.own_loader import (
     with_lengths,
 )
 from tests.helpers.seeds import single_seeds
-from torchtitan_diloco.exchange.gloo.handover import Handover
+from torchtitan_diloco.exchange.gloo.state_transfer import Handover
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 
 

@@ -11,7 +11,7 @@ import torch
 
 from harness.events import events
 from tests.helpers.jobs import MOMENTS, STREAMING, Cluster, Moment, asked_after, one_world
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.island.parameters import canonical_tensors, local_part
 
 STEPS = 24

@@ -14,7 +14,7 @@ from harness.events import events
 from tests.helpers.jobs import STREAMING, Cluster, Killed, asked_when, one_world
 from tests.helpers.seeds import replayed_by, single_seeds
 from tests.helpers.tiers import slow, sweep
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.store.commit_marker import last_checkpoint

@@ -27,7 +27,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters, canonical_tensors
 from torchtitan_diloco.outer import buffers
-from torchtitan_diloco.semi_sync import Setup, make_method, pace
+from torchtitan_diloco.semi_sync import Setup, make_method, streaming_loop
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.outer_state import write_outer
@@ -211,7 +211,7 @@ class StepClock(threading.local):
         return self.now
 
     def installed(self) -> AbstractContextManager[Any]:
-        return mock.patch.object(pace, "time", self)
+        return mock.patch.object(streaming_loop, "time", self)
 
 
 STEP_CLOCK = StepClock()

@@ -3,9 +3,7 @@
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.net.account_tokens import token_path
-from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.net.tokens import TokenFile
+from torchtitan_diloco.net.tokens import RunKey, TokenFile, token_path
 
 KEY = RunKey.of(TransportConfig())
 """The key of a run that names no token."""

@@ -4,7 +4,7 @@ Mutations of the compiled kernels are listed separately, since they require reco
 """
 
 from tests.helpers.mutations import Fault
-from torchtitan_diloco.outer.codec import codec, feedback, fp4, integer, nibbles, noise, topk
+from torchtitan_diloco.outer.codec import blocks, codec, feedback, fp4, integer, topk
 from torchtitan_diloco.outer.kernels import numba_ops, numba_sums
 
 CODEC_FAULTS = [
@@ -18,9 +18,9 @@ CODEC_FAULTS = [
     Fault("tiny blocks forgotten", integer, "TINY = 2.0**-100", "TINY = 0.0", "int8 at the extremes"),
     Fault("signed maximum", integer, "torch.abs(values, out=scaled)", "scaled.copy_(values)", "int8"),
     Fault("127 levels of int4", integer, "Quantizer(size, block, 7,", "Quantizer(size, block, 6,", "int4"),
-    Fault("halves of a byte swapped", nibbles, "levels[byte & 15], levels[byte >> 4]",
+    Fault("halves of a byte swapped", blocks, "levels[byte & 15], levels[byte >> 4]",
           "levels[byte >> 4], levels[byte & 15]", "int4"),
-    Fault("sign of int4 not masked", nibbles, "self._wide.bitwise_and_(self._mask)", "pass", "int4"),
+    Fault("sign of int4 not masked", blocks, "self._wide.bitwise_and_(self._mask)", "pass", "int4"),
     Fault("fp4 ties down", fp4, "HALF_MANTISSA) - ONE_BITS", "HALF_MANTISSA - 1) - ONE_BITS", "fp4 at the extremes"),
     Fault("fp4 without rounding to the smallest level", fp4, "min=1.0", "min=0.0", "fp4"),
     Fault("fp4 scale cut instead of rounded", fp4, "else HALF_MANTISSA, device", "else 0, device", "fp4"),
@@ -48,7 +48,7 @@ CODEC_FAULTS = [
           "torch.sub(scratch.decoded[:count], part, out=error)", "feedback"),
     Fault("noise always rounds down", integer, "scaled.add_(uniform).floor_()", "scaled.floor_()", "int8 with noise"),
     Fault("noise one bit short", fp4, "Noise(size, 23, device)", "Noise(size, 22, device)", "fp4 with noise"),
-    Fault("the same noise in every slot", noise, 'f"{slot}:{part}', 'f"{part}', "fp4 with noise"),
+    Fault("the same noise in every slot", blocks, 'f"{slot}:{part}', 'f"{part}', "fp4 with noise"),
 ]  # fmt: skip
 
 UNIT_FAULTS = [

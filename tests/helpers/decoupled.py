@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.config.schema.semi_sync import DecoupledConfig
 from torchtitan_diloco.island.replica import Replica
 
 WIDTH = 16

@@ -10,7 +10,7 @@ from torch import nn
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.gossip import GossipConfig
+from torchtitan_diloco.config.schema.semi_sync import GossipConfig
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag

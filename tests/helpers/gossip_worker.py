@@ -12,10 +12,10 @@ from tests.helpers.access import as_owner
 from tests.helpers.gossip import H, Island, config_of
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.gloo.control_plane import TICKET
-from torchtitan_diloco.exchange.gossip.connect import open_mailbox
+from torchtitan_diloco.exchange.gossip.remote import open_mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.http.client import INCARNATION, ISLAND, RUN
-from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX2, turn_of
+from torchtitan_diloco.semi_sync.methods.gossip.state import MIX2, turn_of
 
 
 def cut_connections(mailbox, url: str) -> None:

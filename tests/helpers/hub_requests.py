@@ -8,7 +8,7 @@ import torch
 from harness.hub_islands import RUN, delta_of, fragments_of, settings_of
 from torchtitan_diloco.config.schema.diloco import CodecConfig
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.storage.store import Store
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload

@@ -16,7 +16,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import Fragment, balanced, whole_model
-from torchtitan_diloco.titan.model.probe import forward_batch
+from torchtitan_diloco.titan.model.outputs import forward_batch
 from torchtitan_diloco.util.versions import V04
 
 if V04:

@@ -13,7 +13,7 @@ from harness.virtual_network import Route
 from tests.helpers.decoupled import config_of
 from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.config.schema.semi_sync import OuterConfig
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.island.replica import Replica

@@ -28,7 +28,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.semi_sync import Setup
 from torchtitan_diloco.semi_sync.methods.sync.method import GradientSync
 from torchtitan_diloco.store.events import Trace

@@ -20,9 +20,8 @@ import torch
 from torchtitan_diloco.config.schema.diloco import MergeConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.audit import Account, Report, audit
 from torchtitan_diloco.data.auditing.ledger import Ledger, read_ledger, read_reading
-from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.streams import Picks, Source, ids_of
-from torchtitan_diloco.data.reading.walk import Walk
+from torchtitan_diloco.data.reading.walk import LeaseWalk, Walk
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.exchange.transport import Outcome
@@ -30,7 +29,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
 from torchtitan_diloco.outer.history.lineage import have_diverged, tokens_of
-from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
+from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat, whole
 from torchtitan_diloco.outer.samples.assignment import split
 from torchtitan_diloco.semi_sync import Setup
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo

@@ -34,7 +34,7 @@ from torchtitan_diloco.config.schema.diloco import (
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo.control_plane import Outbox
 from torchtitan_diloco.exchange.memory import MemoryTransport
-from torchtitan_diloco.exchange.peer.peer_messages import Confirm
+from torchtitan_diloco.exchange.peer.messages import Confirm
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.observe.reading import read_state

@@ -5,9 +5,9 @@ from typing import Any
 from torchtitan.components.optim import AdamW, OptimizersContainer
 
 from torchtitan_diloco.titan.v04 import differences
-from torchtitan_diloco.titan.v04.metrics import MetricsProcessor
 from torchtitan_diloco.titan.v04.model import set_context_length
 from torchtitan_diloco.titan.v04.optim import Optim
+from torchtitan_diloco.titan.v04.trainer import MetricsProcessor
 
 _RENAMED = {
     "activation_checkpoint": "activation_remat",

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.workflows.check.expected_tensors import hf_tensors
+from torchtitan_diloco.workflows.check.warm_start import hf_tensors
 
 
 def write_zeros(file: Path, shapes: Mapping[str, tuple[int, ...]]) -> None:

@@ -18,7 +18,7 @@ import pytest
 
 from harness.real_run import REPO
 from tests.helpers.timeouts import HANG_S, port_of, until, until_ready
-from torchtitan_diloco.net import account_tokens
+from torchtitan_diloco.net import tokens
 from torchtitan_diloco.observe.reading import EventTail, read_state
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as a second account")
@@ -63,7 +63,7 @@ class Account:
 
     def start(self, module: str, *words: str, **variables: str) -> subprocess.Popen[bytes]:
         inherited = {k: v for k, v in os.environ.items() if not k.startswith(("XDG_", "TORCHINDUCTOR_"))}
-        del inherited[account_tokens.FOLDER]
+        del inherited[tokens.FOLDER]
         own = dict.fromkeys(("HOME", "TMPDIR"), str(self.home)) | {"USER": "someone", "PYTHONPATH": str(REPO)}
         with open(self.log, "ab") as log:
             process = subprocess.Popen(

@@ -17,7 +17,7 @@ from tests.helpers.timeouts import HANG_S
 from tests.helpers.tiny import rank_environment
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get, keys
-from torchtitan_diloco.config.validation.idle_switches import NEEDS
+from torchtitan_diloco.config.validation.warnings import NEEDS
 
 BOOLEANS = [key for key, kind in keys().items() if kind.base == "bool"]
 ONE_STEP = [

@@ -18,7 +18,7 @@ from tests.helpers.event_schema import problems
 from torchtitan_diloco.cli import amend
 from torchtitan_diloco.cli import eval as eval_command
 from torchtitan_diloco.cli import hub as hub_command
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
 

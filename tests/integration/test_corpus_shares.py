@@ -13,9 +13,9 @@ from tests.helpers.divided_corpora import command, prepare_share, write_text_fil
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.auditing.leased import source_of
+from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.data.auditing.history import source_of
 from torchtitan_diloco.data.auditing.ledger import read_ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.data.divided.index import INDEX
 from torchtitan_diloco.store.folder import IslandPaths
 

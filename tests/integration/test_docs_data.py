@@ -10,7 +10,7 @@ from tests.helpers.documents import BOS, EOS
 from tests.helpers.token_files import write_tokens
 from torchtitan_diloco.cli import validate
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
+from torchtitan_diloco.data.tokens.reader import vocabulary_of
 
 
 def test_the_documented_examples_work(

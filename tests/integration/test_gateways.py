@@ -19,7 +19,7 @@ from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.store.outer_state import read_outer
 from torchtitan_diloco.store.tape import read_script

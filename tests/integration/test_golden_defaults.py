@@ -20,9 +20,10 @@ from tests.helpers.mutations import Fault, plant
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema import semi_sync as outer_schema
 from torchtitan_diloco.island import parameters
-from torchtitan_diloco.outer import shares, slots
+from torchtitan_diloco.outer import quorum, slots
 from torchtitan_diloco.outer.codec import integer
-from torchtitan_diloco.outer.optim import adaptive, base
+from torchtitan_diloco.outer.optim import base
+from torchtitan_diloco.outer.optim import schedule as adaptive
 from torchtitan_diloco.semi_sync import loop_state, streaming_loop
 from torchtitan_diloco.semi_sync.methods import diloco
 
@@ -188,9 +189,9 @@ FAULTS = [
     Fault("the fade ignores the budget", base, "schedule.done(slot, spent)", "schedule.done(slot)", BUDGET),
     Fault("the lr does not fall beyond two islands", adaptive, "FULL_SUM = 2.0", "FULL_SUM = 3.0", EVEN),
     Fault("the lightest delta sets the step", adaptive, "cls(*max(zip(", "cls(*min(zip(", EVEN),
-    Fault("weights by tokens", shares, "math.sqrt(tokens) if", "float(tokens) if", EVEN),
+    Fault("weights by tokens", quorum, "math.sqrt(tokens) if", "float(tokens) if", EVEN),
     Fault("a fixed step's weights", outer_schema, '"adaptive" if outer.adaptive else merge.weight', "merge.weight", EVEN),
-    Fault("weights by the batch alone", shares, "math.sqrt(tokens) if", "math.sqrt(tokens * 8 / steps) if", PACED),
+    Fault("weights by the batch alone", quorum, "math.sqrt(tokens) if", "math.sqrt(tokens * 8 / steps) if", PACED),
     Fault("skipped steps count as trained", streaming_loop, "loop.loss_guard.skip(reached - step)",
           "[loop.counters.count_step(0) for _ in range(reached - step)]", PACED),
     Fault("int4 rounds towards zero", integer, "scaled.round_()", "scaled.trunc_()", EVEN),

@@ -11,8 +11,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from harness.real_run import REPO, local_run, traces_of_ours, write_config
 from tests.helpers.event_schema import problems
 from tests.helpers.lighthouse_process import LighthouseProcess
-from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.inbox import Inbox
 

@@ -14,7 +14,7 @@ from harness.real_run import HandStarted, local_run, write_config
 from tests.helpers import event_schema
 from tests.helpers.hub_process import HubProcess
 from tests.integration.test_gateways import FEEDBACK, STREAMING, runs  # noqa: F401 - a fixture
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 SMALL = (
     "--model.n_layers=1 --semi_sync.num_islands=3 "

@@ -12,7 +12,7 @@ from harness.settings import recipe_tables
 from tests.helpers.certificates import make_certificates
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
 

@@ -12,7 +12,7 @@ from tests.helpers.lighthouse_process import LighthouseProcess
 from tests.helpers.own_config import write_project
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 SETTINGS = {
     "job.base": "own_configs:small",

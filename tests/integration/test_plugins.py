@@ -12,7 +12,7 @@ from harness.real_run import local_run, offline, traces_of_ours, write_config
 from tests.helpers.plugins import FILES, PAGE, write_package
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.outer.registry import OUTER, TRANSPORT
-from torchtitan_diloco.store.milestones import milestones
+from torchtitan_diloco.store.milestones import list_milestones
 from torchtitan_diloco.store.outer_state import read_outer
 
 SMALL = (
@@ -87,7 +87,7 @@ def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path
 
     run = train(tmp_path, config, f"{flags} --training.steps 20", "quickstart")
     assert len(run.common_digests()) >= 8 and not heals(run, 0) and not heals(run, 1)
-    assert "outer_momentum.1" in milestones(run.path / "syncer" / "milestones")[-1].load()[1]
+    assert "outer_momentum.1" in list_milestones(run.path / "syncer" / "milestones")[-1].load()[1]
 
     # Island 1 has lost its latest checkpoint, and the hub now merges on a worker.
     shutil.rmtree(run.island(1) / "checkpoint" / "step-20")

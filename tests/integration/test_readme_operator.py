@@ -12,8 +12,7 @@ from tests.helpers import event_schema
 from tests.helpers.doc_pages import running
 from tests.helpers.readme_run import LIGHTHOUSE, TORCHRUN, readme_file
 from tests.helpers.timeouts import HANG_S, until
-from torchtitan_diloco.store.lost_histories import KnownHistory
-from torchtitan_diloco.store.rollbacks import newest_state, snapshots
+from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state, snapshots
 
 pytestmark = [pytest.mark.titan03, pytest.mark.timeout(1800)]
 

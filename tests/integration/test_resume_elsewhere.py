@@ -16,7 +16,7 @@ from harness.events import events
 from harness.ports import free_port
 from tests.helpers.checkpointed_island import EVERY, SAVE_EVERY, steps_trained
 from tests.helpers.forked_ranks import facts, run_cases
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.store.commit_marker import checkpoints
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.outer_state import read_outer

@@ -21,18 +21,16 @@ from tests.integration.exchange.conftest import serve
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.config.schema.semi_sync import OuterConfig
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import Ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.hub.storage.store import FileStore
+from torchtitan_diloco.hub.storage.store import DiskPolicy, FileStore
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.net.tokens import digest
-from torchtitan_diloco.observe.summary.folder import RunFolder
-from torchtitan_diloco.observe.summary.stored import Received, save_report
+from torchtitan_diloco.observe.summary.folder import Received, RunFolder, save_report
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.outer_state import OuterParts
 

@@ -10,7 +10,7 @@ from harness.real_run import local_run, write_config
 from tests.helpers import event_schema
 from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.store.milestones import milestones
+from torchtitan_diloco.store.milestones import list_milestones
 
 
 def test_a_run_whose_islands_all_diverge_fails_and_keeps_its_milestones(tmp_path, corpus, capsys):
@@ -25,8 +25,8 @@ def test_a_run_whose_islands_all_diverge_fails_and_keeps_its_milestones(tmp_path
     folder = run.island(0).parent
     assert dispatch(["status", str(folder), "--check"]) == 1
     at_hub, on_island = (
-        milestones(folder / "syncer/milestones"),
-        milestones(run.island(1) / "checkpoint/milestones"),
+        list_milestones(folder / "syncer/milestones"),
+        list_milestones(run.island(1) / "checkpoint/milestones"),
     )
     assert [one.step for one in at_hub] == [one.step for one in on_island] == [10, 20]
     assert [one.outer for one in at_hub] == [one.outer for one in on_island]

@@ -8,7 +8,7 @@ import pytest
 from harness.real_run import local_run, write_config
 from tests.helpers.held_out_run import evaluate
 from tests.helpers.ledgers import merged_samples
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.outer.history.amendments import LR, LR_SCALE, SYNC_EVERY
 from torchtitan_diloco.store.amendment_requests import ask
 

@@ -7,7 +7,7 @@ import pytest
 from harness.real_run import HandStarted, local_run, write_config
 from tests.helpers.event_schema import problems
 from tests.integration.exchange.conftest import serve
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
 

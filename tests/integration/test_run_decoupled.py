@@ -7,7 +7,7 @@ import pytest
 
 from harness.real_run import LocalRun, local_run, write_config
 from tests.helpers.event_schema import problems
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 ARGUMENTS = (
     *("--semi_sync.method", "decoupled", "--transport.kind", "hub", "--ranks", "2,1"),

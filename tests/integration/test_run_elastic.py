@@ -9,8 +9,8 @@ from harness.real_run import HandStarted, write_config
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import read_ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.store.folder import IslandPaths

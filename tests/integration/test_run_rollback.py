@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from harness.real_run import local_run, traces_of_ours, write_config
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.store.commit_marker import checkpoints
 

@@ -9,7 +9,7 @@ import pytest
 
 from harness.real_run import LocalRun, local_run, write_config
 from tests.helpers import event_schema
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import balanced
-from torchtitan_diloco.outer.moments import MOMENTS
-from torchtitan_diloco.semi_sync.moments import IslandMoment, prepare_state
+from torchtitan_diloco.outer.slots import MOMENTS
+from torchtitan_diloco.semi_sync.moment_sync import IslandMoment, prepare_state
 
 
 def copy_to_a_new_optimizer():

@@ -8,7 +8,7 @@ import pytest
 from safetensors.torch import load_file
 
 from harness.real_run import local_run, offline, write_config
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 pytestmark = pytest.mark.quick
 

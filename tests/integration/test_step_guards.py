@@ -16,8 +16,8 @@ from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.island import bad_steps
+from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.island import step_checks
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.alerts import has_diverged
@@ -74,7 +74,7 @@ def with_bad_step(*, folder: str, options: dict[str, Any]) -> dict[str, Any]:
     with (
         mock.patch.object(Trainer, "forward_backward_step", faulty),
         mock.patch.object(DiLoCoTrainer, "_attempt", watched),
-        mock.patch.object(bad_steps, "MIN_STEPS", BAD_STEP - 2),
+        mock.patch.object(step_checks, "MIN_HISTORY", BAD_STEP - 2),
     ):
         on_ranks(folder=folder, steps=12, options=options | {"semi_sync.guard.skip_bad_steps": True})
     return {"unchanged": unchanged}

@@ -13,7 +13,7 @@ from tests.helpers.lighthouse_process import LighthouseProcess
 from tests.helpers.timeouts import HANG_S
 from tests.slurm.cluster import PARTITION, Cluster
 from tests.slurm.login_node import LoginNode
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 GAP_S = 270
 BY_AGE = "PriorityType=priority/multifactor\nPriorityWeightAge=100000\nPriorityMaxAge=60"

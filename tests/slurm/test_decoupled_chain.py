@@ -10,7 +10,7 @@ from harness.real_run import write_config
 from tests.helpers.hub_process import HubProcess
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import LoginNode
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 
 @pytest.fixture

@@ -22,8 +22,7 @@ from tests.unit.workflows.export.test_export import read
 from torchtitan_diloco import cli
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
-from torchtitan_diloco.store.command_progress import progress_in
-from torchtitan_diloco.store.milestones import milestones
+from torchtitan_diloco.store.milestones import list_milestones, progress_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -137,14 +136,14 @@ class Campaign:
     def await_commands(self) -> None:
         def have_ended() -> bool:
             progress = progress_in(self.folder)
-            return bool(progress) and all(one.time <= progress.done for one in milestones(self.folder))
+            return bool(progress) and all(one.time <= progress.done for one in list_milestones(self.folder))
 
         self.until(lambda: not self.cluster.jobs() and have_ended())
 
     def check(self, steps: list[int] | None = None) -> None:
         """Compare everything that is published with the means of the run's own history."""
         self.await_commands()
-        kept = milestones(self.folder)
+        kept = list_milestones(self.folder)
         log = (self.folder / "command.log").read_text()
         assert self.published() == [one.step for one in kept] == (steps or self.published()), log
         digests = [[each["digest"] for each in state["fragments"]] for state in self._final_states()]

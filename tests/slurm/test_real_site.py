@@ -10,7 +10,7 @@ from harness.real_run import write_config
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import ALONE, LoginNode
 from tests.slurm.ordinary_user import USER
-from torchtitan_diloco.slurm import nodes
+from torchtitan_diloco.slurm import restarts
 
 PARTITIONS = """\
 PartitionName=batch Nodes=ALL Default=YES MaxTime=24:00:00 MaxNodes=2 DefaultTime=10 Hidden=YES
@@ -82,7 +82,7 @@ def test_edits_and_faulty_nodes_keep_the_place_in_the_queue(user: LoginNode, sit
     submit(user, "--slurm.time=20:00:00", "--slurm.nodes=2")
     assert (field("TimeLimit"), field("NumNodes")) == ({"20:00:00"}, {"2-2"})
     faulty = user.folder / "outputs" / "bad-nodes"
-    nodes.note(faulty, site.nodes[0], "GPU 0 has errors")
+    restarts.note(faulty, site.nodes[0], "GPU 0 has errors")
     submit(user, "--slurm.time=50:00", "--slurm.partition=debug")
     assert (field("Partition"), field("NumNodes"), field("ExcNodeList")) == (
         {"debug"},

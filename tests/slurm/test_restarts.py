@@ -15,7 +15,7 @@ from tests.helpers.hub_process import HubProcess
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import LoginNode, SlurmRun
 from tests.slurm.ordinary_user import DEFAULTS
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 pytestmark = pytest.mark.timeout(900)
 

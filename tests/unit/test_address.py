@@ -8,8 +8,7 @@ import pytest
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util import network as address
-from torchtitan_diloco.util.listening import bind
-from torchtitan_diloco.util.network import advertised, interface_towards
+from torchtitan_diloco.util.network import advertised, bind, interface_towards
 
 HERE, ELSEWHERE = "http://127.0.0.1:29510", "http://192.0.2.7:29510"
 

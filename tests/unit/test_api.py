@@ -11,7 +11,7 @@ import pytest
 
 from tests.helpers.plugins import scratch_packages
 from torchtitan_diloco import api
-from torchtitan_diloco.api.progress import Output
+from torchtitan_diloco.api.calls import Output
 from torchtitan_diloco.api.reference import page
 from torchtitan_diloco.api.repeats import model_inputs, replace_export
 from torchtitan_diloco.cli import dispatch

@@ -13,8 +13,7 @@ import pytest
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.net.http.server import http_server
 from torchtitan_diloco.util import process
-from torchtitan_diloco.util.process import Child, reap_orphans
-from torchtitan_diloco.util.user_command import run_command
+from torchtitan_diloco.util.process import Child, reap_orphans, run_command
 
 ROOT = Path(process.__file__).parents[1]
 

@@ -6,8 +6,7 @@ from torchtitan.config import ConfigManager
 from torchtitan_diloco import config_registry
 from torchtitan_diloco.config.load import load_again, load_config
 from torchtitan_diloco.config.stored_defaults import at_site
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.outer.identity import HELD_OUT_FROM
+from torchtitan_diloco.outer.spec import HELD_OUT_FROM, RunDefaults, Source
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.trainer import DiLoCoTrainer
 

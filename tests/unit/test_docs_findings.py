@@ -11,13 +11,13 @@ import pytest
 from tests.helpers.doc_pages import blocks
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.workflows.check import checks, findings
+from torchtitan_diloco.workflows.check import findings
 
 REPO = Path(__file__).parents[2]
 BLOCK = re.compile(r"^ *```toml[^\n]*\n(.*?)^ *```$|<<'?(\w+)'?\n(\[.*?)^\2$", re.MULTILINE | re.DOTALL)
 """A fenced block, or a here-document that begins with a table."""
 WITHOUT_USER_FILES = replace(
-    findings.VALIDATE, skips=(checks.island_files, checks.hub_files, checks.placeholders)
+    findings.VALIDATE, skips=(findings.island_files, findings.hub_files, findings.placeholders)
 )
 
 

@@ -15,9 +15,9 @@ from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle import watchdog
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.island.lifecycle.thread_watch import threads_watched
+from torchtitan_diloco.island.lifecycle.failures import threads_watched
 from torchtitan_diloco.observe import heartbeats
-from torchtitan_diloco.semi_sync.waiting import wait_for
+from torchtitan_diloco.semi_sync.gateway_calls import wait_for
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.util import runtime
 from torchtitan_diloco.util.runtime import (
@@ -45,10 +45,10 @@ FUTURES = {"in_background", "submit", "create_task", "ensure_future", "run_in_ex
 STARTS_THREADS = {"runtime.py", "standalone/forward.py", "standalone/mirror.py"}
 """The standalone scripts run without the package. Their threads end their counterparts' waits themselves."""
 HAS_POOL = {
-    "titan/checkpoint/milestones.py", "data/file_progress.py", "exchange/gossip/channel.py", "exchange/heal.py",
-    "hub/http/bodies.py", "hub/http/routes.py", "hub/speed.py", "hub/storage/offload.py", "hub/storage/result_log.py",
-    "hub/storage/write_queue.py", "hub/workers/service.py", "net/chunks.py", "outer/kernels/jit.py",
-    "outer/kernels/threads.py", "workflows/init/transfer.py", "titan/checkpoint/manager.py",
+    "titan/checkpoint/milestones.py", "data/file_progress.py", "exchange/gossip/session.py", "exchange/heal.py",
+    "hub/http/bodies.py", "hub/http/routes.py", "hub/speed.py", "hub/storage/store.py", "hub/storage/result_log.py",
+    "hub/storage/island_records.py", "hub/workers/service.py", "net/chunks.py", "outer/kernels/jit.py",
+    "outer/kernels/tiles.py", "workflows/init/transfer.py", "titan/checkpoint/manager.py",
 }  # fmt: skip
 """Add a file only if it reads the result of each job, or passes the job's future to ``util.runtime.follow``."""
 HAS_NO_FUTURE = ("writes.submit", "transport.submit", "tasks.create_task", "pumps.create_task")

@@ -17,10 +17,10 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import OtherDefaults, UserError
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.outer.spec import RunDefaults, Source
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.events import INCARNATION
-from torchtitan_diloco.store.migrations.defaults import edition_1
+from torchtitan_diloco.store.migrations.settings import edition_1
 from torchtitan_diloco.titan.model import outputs
 from torchtitan_diloco.trainer import DiLoCoTrainer
 from torchtitan_diloco.util.versions import V04

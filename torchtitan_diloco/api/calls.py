@@ -6,20 +6,103 @@ of that away from the caller, which may be any thread of a notebook.
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Event
 from typing import Any
 
-from torchtitan_diloco.api.plugins import declare_plugins
-from torchtitan_diloco.api.progress import Output
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.outer.registry import EXTENSIBLE, MERGE, SHIPPED, installed, registered_by
 from torchtitan_diloco.util.process import Child
+
+# JOINED progress
+# Show a child's output, with one progress bar in place of the launcher's periodic lines.
+
+_PROGRESS = re.compile(
+    r"\[(?P<time>[\d:]+)\] island (?P<island>\d+) [^:]+: step (?P<step>\d+)"
+    r"(/(?P<steps>\d+)| \((?P<percent>[\d.]+)% of the budget\)), loss (?P<loss>[^,]+),"
+)
+"""A line of ``workflows.run.display.View``."""
+BAR_WIDTH = 24
+
+
+class Output:
+    """Prints lines to ``sys.stdout``, which is all that a notebook shows. A file or a pipe gets them unchanged."""
+
+    def __init__(self) -> None:
+        self._can_redraw = "ipykernel" in sys.modules or getattr(sys.stdout, "isatty", bool)()
+        self._islands: dict[str, tuple[float, str]] = {}
+        self._drawn = 0  # the length of the bar on the last line
+
+    def show(self, line: str) -> None:
+        found = _PROGRESS.match(line) if self._can_redraw else None
+        erase = f"\r{' ' * self._drawn}\r" if self._drawn else ""
+        text = self._bar(found) if found else line
+        self._drawn = len(text) if found else 0
+        print(erase + text, end="", flush=True)  # noqa: T201
+
+    def _bar(self, found: re.Match[str]) -> str:
+        """Describe the most advanced island."""
+        own = int(found["step"]) / int(found["steps"]) if found["steps"] else float(found["percent"]) / 100
+        self._islands[found["island"]] = min(own, 1.0), f"step {found['step']}, loss {found['loss']}"
+        share, figures = max(self._islands.values())
+        return f"{share:4.0%} |{'#' * round(share * BAR_WIDTH):<{BAR_WIDTH}}| {found['time']}, {figures}"
+
+
+# JOINED plugins
+# Let the processes of a local run use the plug-ins that the caller has imported but not installed.
+
+
+def declare_plugins(folder: Path) -> None:
+    """Write entry points for the caller's plug-ins, which count as installed wherever ``folder`` is on sys.path."""
+    lines = []
+    for setting in EXTENSIBLE:
+        lines.append(f"[torchtitan_diloco.{setting}]")
+        for name, module in registered_by(setting).items():
+            if not _obstacle(setting, name, module) and not installed(setting)[name]:
+                lines.append(f"{name} = {module}")
+    package = folder / "local_plugins-0.dist-info"
+    package.mkdir()
+    (package / "METADATA").write_text("Name: local-plugins\nVersion: 0\n")
+    (package / "entry_points.txt").write_text("\n".join(lines), encoding="utf-8")
+
+
+def require_importable(file: str | Path, settings: Sequence[str]) -> None:
+    """Raise UserError if the run uses a plug-in that only the caller's process can have."""
+    for setting in EXTENSIBLE:
+        for name, module in registered_by(setting).items():
+            obstacle = _obstacle(setting, name, module)
+            if obstacle and name in _used_names(file, settings, setting):
+                raise UserError(f'{setting}: "{name}" {obstacle}')
+
+
+def _obstacle(setting: str, name: str, module: str) -> str:
+    """Say why other processes cannot use a plug-in, and what to do; "" if they can."""
+    if name in SHIPPED[setting] and not installed(setting)[name]:
+        return "is a built-in name, so the islands would ignore your code; restart Python and register another name"
+    if module == "__main__":
+        return (
+            "is registered by this script or notebook, which the islands cannot import; move the code to a file such as "
+            "my_plugin.py (in a notebook, begin its cell with `%%writefile my_plugin.py`), and `import my_plugin`"
+        )
+    return ""
+
+
+def _used_names(file: str | Path, settings: Sequence[str], setting: str) -> set[str]:
+    config = load_config(file, settings).config
+    groups = config.semi_sync.merge.rules if setting == MERGE else []
+    return {get(config, setting), *(group.method for group in groups)}
+
+
+# JOINED calls
 
 RUNNING = "TORCHTITAN_DILOCO_API_TASKS"
 """Environment variable that lists the tasks of a process's ancestors."""

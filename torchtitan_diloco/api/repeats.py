@@ -13,16 +13,16 @@ from typing import Any
 from torchtitan_diloco.config.defaults import KEPT_KEYS, KEYS
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import as_written
-from torchtitan_diloco.config.parsing.islands import island_configs
-from torchtitan_diloco.config.parsing.toml_changes import changed_keys, written_values
+from torchtitan_diloco.config.parsing.reader import island_configs
+from torchtitan_diloco.config.parsing.toml_text import changed_keys, written_values
 from torchtitan_diloco.config.schema.fields import items
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.store.folder import RunPaths, StepPaths
-from torchtitan_diloco.store.migrations.starting_file import text_of_0_6
+from torchtitan_diloco.store.migrations.settings import text_of_0_6
 from torchtitan_diloco.store.model_record import AVERAGED, EXPORTED_BY
-from torchtitan_diloco.util.paths import files_below
+from torchtitan_diloco.util.files import files_below
 
 _TRAINED_TOKENIZER = re.compile(r"(?<=-tokenizer-)[0-9a-f]{8}$")
 """The digest in the name of a tokenizer that `init` has trained. It depends on the release of ``tokenizers``."""

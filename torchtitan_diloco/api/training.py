@@ -6,15 +6,14 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
-from torchtitan_diloco.api.calls import call
-from torchtitan_diloco.api.plugins import require_importable
+from torchtitan_diloco.api.calls import call, require_importable
 from torchtitan_diloco.api.repeats import edits_of, is_earlier_starting_file
 from torchtitan_diloco.api.run import Run
 from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, Resumable
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
-from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.init.draft import Inputs
 
 _LOG_BYTES = 1 << 16
 _TRACEBACK = re.compile(r"^(\[rank\d+\]: |)Traceback .*\n(?:\1 .*\n)+.*", re.MULTILINE)

@@ -7,8 +7,13 @@ from types import ModuleType
 from typing import NoReturn
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.cli.stdio import best_effort_output, escape_unencodable_output, to_nowhere
-from torchtitan_diloco.cli.wrapping import wrap, wrapped_output
+from torchtitan_diloco.cli.stdio import (
+    best_effort_output,
+    escape_unencodable_output,
+    to_nowhere,
+    wrap,
+    wrapped_output,
+)
 from torchtitan_diloco.errors import (
     EXIT_DONE,
     EXIT_FAILED,

@@ -9,8 +9,16 @@ from torchtitan_diloco.cli.arguments import Parser, RunFile
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
-from torchtitan_diloco.net.alert_receivers import COMMAND, PING, WEBHOOK, check_receivers, ping, receivers_of
-from torchtitan_diloco.net.alerts import ignore_warning, new_message
+from torchtitan_diloco.net.alerts import (
+    COMMAND,
+    PING,
+    WEBHOOK,
+    check_receivers,
+    ignore_warning,
+    new_message,
+    ping,
+    receivers_of,
+)
 
 
 @dataclass(kw_only=True, slots=True)

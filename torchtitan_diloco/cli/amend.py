@@ -22,12 +22,11 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.ranges import RANGES, broken_range
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.net.amendments import CHOICES, Entry, RemoteAmendments, require_method, run_is_done
+from torchtitan_diloco.net.hub_commands import CHOICES, Entry, RemoteAmendments, require_method, run_is_done
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.observe.views.tables import printable
-from torchtitan_diloco.outer.history.amendment_requests import describe, new_request_id
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
     LARGEST_LR_SCALE,
@@ -36,6 +35,7 @@ from torchtitan_diloco.outer.history.amendments import (
     TOKENS,
     WEIGHTS,
 )
+from torchtitan_diloco.outer.history.in_effect import describe, new_request_id
 from torchtitan_diloco.store.amendment_requests import ask, take_back
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 

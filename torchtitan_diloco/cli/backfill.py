@@ -6,14 +6,14 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from torchtitan_diloco.config.cooldown import with_cooldown
+from torchtitan_diloco.config.branches import with_cooldown
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.job import Job
-from torchtitan_diloco.util.times import seconds
-from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.util.units import seconds
+from torchtitan_diloco.workflows.plan.length import shortest_job_s
+from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
-from torchtitan_diloco.workflows.plan.shortest_job import shortest_job_s
 from torchtitan_diloco.workflows.plan.timing import predict
 
 ASSUMED_WAN = "1Gbit,50ms"

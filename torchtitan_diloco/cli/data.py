@@ -23,7 +23,7 @@ from torchtitan_diloco.cli.arguments import (
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.config.schema.ranges import SHARE_FORM, is_share
-from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
+from torchtitan_diloco.data.auditing.audit import audit_run, describe
 from torchtitan_diloco.data.corpus import first_tokens
 from torchtitan_diloco.data.divided.building import (
     default_format_of_parts,
@@ -47,10 +47,15 @@ from torchtitan_diloco.data.stamp import open_corpus, verify_once
 from torchtitan_diloco.data.tokens.formats import TokenFile, recorded_tokenizer
 from torchtitan_diloco.data.tokens.listing import FORMATS, Location, is_token_source
 from torchtitan_diloco.data.tokens.megatron import read_index
-from torchtitan_diloco.data.tokens.reader import require_tokenizer
+from torchtitan_diloco.data.tokens.reader import (
+    Vocabulary,
+    decoded,
+    first_ids,
+    require_tokenizer,
+    tokenizer_warnings,
+    vocabulary_of,
+)
 from torchtitan_diloco.data.tokens.source import TokenSource, described_files
-from torchtitan_diloco.data.tokens.text import decoded, first_ids, tokenizer_warnings
-from torchtitan_diloco.data.tokens.vocabulary import Vocabulary, vocabulary_of
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields, token_lines

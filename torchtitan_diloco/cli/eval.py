@@ -11,9 +11,9 @@ import tyro
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
 from torchtitan_diloco.cli.export import AverageOption, select
 from torchtitan_diloco.config.parsing.expansion import require_expanded
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.scores import Score, describe, scores, source_fields, with_perplexity
+from torchtitan_diloco.observe.figures import Score, describe, scores, source_fields, with_perplexity
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.workflows.check.inputs import overlap_warnings
 

@@ -19,8 +19,7 @@ from torchtitan_diloco.util.units import size
 from torchtitan_diloco.workflows.run.signals import interruptible
 
 if TYPE_CHECKING:
-    from torchtitan_diloco.workflows.export.average import Average
-    from torchtitan_diloco.workflows.export.checkpoints import Checkpoint
+    from torchtitan_diloco.workflows.export.checkpoints import Average, Checkpoint
 
 FORMATS = {
     "dcp": 'load it in TorchTitan with: checkpoint.initial_load_path = "{}"',
@@ -118,8 +117,7 @@ def select(
         )
     has_file = _config_file(run, file, required=file is not None).is_file()
     config = run_config(run, file) if has_file else RunConfig()
-    from torchtitan_diloco.workflows.export.average import newest_mean
-    from torchtitan_diloco.workflows.export.checkpoints import newest
+    from torchtitan_diloco.workflows.export.checkpoints import newest, newest_mean
 
     chosen = newest(run, config, island, step, hub)
     if not has_file:

@@ -88,9 +88,9 @@ def _continue_checkpoint(chosen: "Checkpoint", config: RunConfig, options: Gener
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
-    from torchtitan_diloco.workflows.export.generate import continue_text
+    from torchtitan_diloco.workflows.export.evaluate import continue_text
     from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers
-    from torchtitan_diloco.workflows.export.trained import TrainedModel
+    from torchtitan_diloco.workflows.export.model import TrainedModel
     from torchtitan_diloco.workflows.export.weights import write
 
     trained = TrainedModel.of(chosen, config)

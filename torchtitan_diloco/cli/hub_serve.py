@@ -15,21 +15,16 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Replaced, UserError
-from torchtitan_diloco.hub.heartbeat import Heartbeat
-from torchtitan_diloco.hub.restarts import EXIT_REPLACED, push_failure, supervise
-from torchtitan_diloco.net.account_tokens import fall_back_to, token_path
-from torchtitan_diloco.observe.milestone_command import SETTING, following
-from torchtitan_diloco.observe.publishers import HubPublisher
-from torchtitan_diloco.store.command_progress import forget_command
+from torchtitan_diloco.hub.restarts import EXIT_REPLACED, Heartbeat, push_failure, supervise
+from torchtitan_diloco.net.tokens import fall_back_to, token_path
+from torchtitan_diloco.observe.milestone_command import SETTING, HubPublisher, following
 from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.store.hub_state import claim
+from torchtitan_diloco.store.milestones import forget_command
 from torchtitan_diloco.store.tape import read_script
-from torchtitan_diloco.util.listening import is_loopback
-from torchtitan_diloco.util.log_repeats import without_repeats
-from torchtitan_diloco.util.logs import log_to_stderr
-from torchtitan_diloco.util.port_file import write_port
-from torchtitan_diloco.util.process import LAUNCHER_PID, quick_imports
-from torchtitan_diloco.util.user_command import require_program
+from torchtitan_diloco.util.logs import log_to_stderr, without_repeats
+from torchtitan_diloco.util.network import is_loopback, write_port
+from torchtitan_diloco.util.process import LAUNCHER_PID, quick_imports, require_program
 from torchtitan_diloco.workflows.run.command import RUN_ID
 
 
@@ -111,7 +106,7 @@ def start(options: Serve, overrides: Sequence[str]) -> None:
 def require_receivers(config: RunConfig, unattended: bool) -> None:
     """Raise UserError for an unusable receiver of alerts or milestones, unless nobody is there to repair it."""
     with quick_imports():
-        from torchtitan_diloco.net.alert_receivers import check_receivers
+        from torchtitan_diloco.net.alerts import check_receivers
 
     try:
         check_receivers(config.alerts)
@@ -160,15 +155,14 @@ def serve(
     heartbeat: Heartbeat | None = None,
 ) -> None:
     with quick_imports():
-        from torchtitan_diloco.hub.core.timeouts import Timeouts
+        from torchtitan_diloco.hub.core.membership import Timeouts
         from torchtitan_diloco.hub.http.auth import Access
         from torchtitan_diloco.hub.server import HubServer
         from torchtitan_diloco.hub.spool_sites import Mirrors
-        from torchtitan_diloco.hub.storage.policy import DiskPolicy
-        from torchtitan_diloco.hub.storage.store import Fenced
+        from torchtitan_diloco.hub.storage.store import DiskPolicy, Fenced
         from torchtitan_diloco.hub.workers.process import PoolConfig
+        from torchtitan_diloco.net.alerts import Pings
         from torchtitan_diloco.net.inbox import Inbox
-        from torchtitan_diloco.net.pings import Pings
         from torchtitan_diloco.net.tokens import hub_digests
 
     host, _, port = config.hub.bind.rpartition(":")

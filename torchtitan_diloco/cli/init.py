@@ -17,8 +17,7 @@ from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.init import CLUSTER_RECIPE, build
-from torchtitan_diloco.workflows.init.draft import Draft, already_exists
-from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.init.draft import Draft, Inputs, already_exists
 
 RECIPES = Path(assets.__file__).parent / "configs"
 """Links to the files in train_configs/. The first line of each is a comment with the command that runs it."""

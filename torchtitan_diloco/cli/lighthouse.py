@@ -24,19 +24,17 @@ from torchtitan_diloco.cli.hub_serve import require_receivers
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.schema.monitoring import AlertsConfig
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.config_timeouts import join_timeout_setting
+from torchtitan_diloco.config.validation.timeouts import join_timeout_setting
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.heartbeat import Heartbeat
-from torchtitan_diloco.hub.restarts import supervise
-from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
+from torchtitan_diloco.hub.restarts import Heartbeat, supervise
+from torchtitan_diloco.net.marks import MarkKeeper, NewReplicas
 from torchtitan_diloco.net.reachability import host_and_port, needs_hub
 from torchtitan_diloco.store.folder import RunPaths
-from torchtitan_diloco.util.listening import bracketed, is_loopback
 from torchtitan_diloco.util.logs import log_to_stderr
-from torchtitan_diloco.util.port_file import write_port
+from torchtitan_diloco.util.network import bracketed, is_loopback, write_port
 from torchtitan_diloco.util.runtime import (
     ThreadFailure,
     describe_failure,
@@ -44,7 +42,7 @@ from torchtitan_diloco.util.runtime import (
     start_thread,
     watching_threads,
 )
-from torchtitan_diloco.workflows.run.rendezvous import join_timeout_s, require_torchft
+from torchtitan_diloco.workflows.run.server import join_timeout_s, require_torchft
 
 if TYPE_CHECKING:
     from torchft.coordination import LighthouseServer
@@ -247,7 +245,7 @@ def serve(
             write_port(options.port_file, port)
         heartbeat.port = int(port)
         if alerts is not None and alerts.ping_file:
-            from torchtitan_diloco.net.pings import Pings
+            from torchtitan_diloco.net.alerts import Pings
 
             start_thread("pings", asyncio.run, Pings(alerts).run(), on_failure=report_only)
         signal.sigwait(STOP)

@@ -11,12 +11,11 @@ from torchtitan_diloco.cli.sources import is_run_file, is_url, run_folders
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.config_timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
+from torchtitan_diloco.config.validation.timeouts import commits_among_peers
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_status import marked_reports, marks_status
-from torchtitan_diloco.net.marks import marks_of_run, replica_ages
+from torchtitan_diloco.net.marks import MarkKeeper, marks_of_run, replica_ages
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.store.folder import RunPaths

@@ -13,20 +13,18 @@ from rich.console import Console
 
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.cli.stdio import print_findings
-from torchtitan_diloco.config.cooldown import with_cooldown
+from torchtitan_diloco.config.branches import with_cooldown
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.validation.gateways import broken_gateways
+from torchtitan_diloco.config.validation.methods import broken_gateways
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.advice import Validator
 from torchtitan_diloco.workflows.plan import failures
-from torchtitan_diloco.workflows.plan.calibration import check_calibration, measured_paces
-from torchtitan_diloco.workflows.plan.corpus_shares import propose, share_lines
 from torchtitan_diloco.workflows.plan.display import show_goodput, show_plan
 from torchtitan_diloco.workflows.plan.estimate import estimate
-from torchtitan_diloco.workflows.plan.link import parse_link, parse_rate
+from torchtitan_diloco.workflows.plan.links import parse_link, parse_rate
 from torchtitan_diloco.workflows.plan.recommend import recommend
 from torchtitan_diloco.workflows.plan.resources import has_hub
 from torchtitan_diloco.workflows.plan.scenario import (
@@ -34,10 +32,18 @@ from torchtitan_diloco.workflows.plan.scenario import (
     DEFAULT_SITE,
     Scenario,
     build_scenario,
+    check_calibration,
     has_stated_size,
+    measured_paces,
 )
 from torchtitan_diloco.workflows.plan.shares import epoch_warnings, source_uses
-from torchtitan_diloco.workflows.plan.storage import quota_warnings, storage, storage_lines
+from torchtitan_diloco.workflows.plan.storage import (
+    propose,
+    quota_warnings,
+    share_lines,
+    storage,
+    storage_lines,
+)
 
 MAX_FAILURES = 5e7
 """Larger simulations would take many minutes."""

@@ -20,17 +20,17 @@ from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, island_paths, require_expanded
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.slurm.nodes import note
+from torchtitan_diloco.slurm.restarts import note
 from torchtitan_diloco.slurm.sites.profiles import load_site
 from torchtitan_diloco.store.events import RESTARTED
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.preflight.hub_host import hub_host_rows
 from torchtitan_diloco.workflows.check.preflight.node import await_released_gpus, defect, is_first_node
 from torchtitan_diloco.workflows.check.preflight.rows import Row
-from torchtitan_diloco.workflows.plan.link import Link
+from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.resources import has_hub
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
 

@@ -10,11 +10,16 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
 from torchtitan_diloco.net.hub_commands import ask_lighthouse
-from torchtitan_diloco.observe.milestone_command import SETTING, Publisher, following
-from torchtitan_diloco.observe.publishers import HubPublisher, IslandPublisher
-from torchtitan_diloco.store.command_progress import Progress, progress_in
+from torchtitan_diloco.observe.milestone_command import (
+    SETTING,
+    HubPublisher,
+    IslandPublisher,
+    Publisher,
+    following,
+)
 from torchtitan_diloco.store.folder import MilestonesPaths
-from torchtitan_diloco.util.user_command import require_program
+from torchtitan_diloco.store.milestones import Progress, progress_in
+from torchtitan_diloco.util.process import require_program
 from torchtitan_diloco.workflows.run.signals import stop_requests
 
 

@@ -17,8 +17,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import NotARun
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.comparison import Comparison
-from torchtitan_diloco.observe.views.page import render
-from torchtitan_diloco.observe.views.tables import Column, Table, printable
+from torchtitan_diloco.observe.views.tables import Column, Table, printable, render
 from torchtitan_diloco.observe.views.terminal import brief_grid, warning_lines, wide_console
 from torchtitan_diloco.store.folder import RunPaths
 
@@ -107,7 +106,7 @@ def main(argv: list[str]) -> int:
 
 def differing_settings(runs: dict[str, Run]) -> Table:
     """Return the settings that differ between the runs whose folders have a config.toml, with a column for each run."""
-    from torchtitan_diloco.config import dump
+    from torchtitan_diloco.config import resolved
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.config.schema.fields import items
 
@@ -119,7 +118,7 @@ def differing_settings(runs: dict[str, Run]) -> Table:
             columns.append(Column(source, run.name))
             for key, value in items(config):
                 if key.startswith(COMPARED):
-                    values[key][source] = printable(dump.shown(value))
+                    values[key][source] = printable(resolved.shown(value))
     blank = dict.fromkeys(runs)
     rows = [blank | row | {"": key} for key, row in values.items() if len(set(row.values())) > 1]
     return Table("Settings that differ", columns, rows)

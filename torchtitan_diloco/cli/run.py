@@ -11,7 +11,7 @@ from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import require_ranks
 from torchtitan_diloco.errors import EXIT_DONE, UserError

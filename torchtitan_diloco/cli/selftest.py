@@ -22,7 +22,7 @@ from torchtitan_diloco.cli.arguments import (
 from torchtitan_diloco.cli.preflight import island_of
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
-from torchtitan_diloco.config.parsing.islands import island_configs
+from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
 from torchtitan_diloco.slurm import client
@@ -31,12 +31,16 @@ from torchtitan_diloco.slurm.script import script_paths
 from torchtitan_diloco.slurm.sites.profiles import load_site
 from torchtitan_diloco.store.events import write_json
 from torchtitan_diloco.workflows.plan.scenario import DEFAULT_SITE, sequences_per_pass
-from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, Suite
-from torchtitan_diloco.workflows.run.selftest.fabric import FABRIC
-from torchtitan_diloco.workflows.run.selftest.job import LOG, script_of, wait_for_report
-from torchtitan_diloco.workflows.run.selftest.report import REPORT, run_check, versions
-from torchtitan_diloco.workflows.run.selftest.settings import SETTINGS, applies, own_settings
-from torchtitan_diloco.workflows.run.selftest.trial import CONFIG
+from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, FABRIC, Suite
+from torchtitan_diloco.workflows.run.selftest.job import (
+    LOG,
+    REPORT,
+    run_check,
+    script_of,
+    versions,
+    wait_for_report,
+)
+from torchtitan_diloco.workflows.run.selftest.trial import CONFIG, SETTINGS, applies, own_settings
 from torchtitan_diloco.workflows.run.signals import interruptible
 
 WALLTIME = "00:30:00"

@@ -13,27 +13,25 @@ import tyro
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, shown
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.cli.stdio import print_findings
-from torchtitan_diloco.config import dump
-from torchtitan_diloco.config.cooldown import with_cooldown
+from torchtitan_diloco.config import resolved as dump
+from torchtitan_diloco.config.branches import with_cooldown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.observe.chain_record import record_chain
-from torchtitan_diloco.observe.publishers import runs_at_island
-from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
+from torchtitan_diloco.observe.milestone_command import runs_at_island
+from torchtitan_diloco.observe.reading import current_step, latest_event, read_state, record_chain
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.slurm import client, queue
 from torchtitan_diloco.slurm.chain import Chain
-from torchtitan_diloco.slurm.gap_job import match_gap_job
 from torchtitan_diloco.slurm.job import GAP, Job
 from torchtitan_diloco.slurm.publishing import choose_publish_options
+from torchtitan_diloco.slurm.queue import match_gap_job, stop_island
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
 from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice
 from torchtitan_diloco.slurm.script import script_of, script_paths
 from torchtitan_diloco.slurm.sites.profiles import Profile, load_site, site_here, site_names
 from torchtitan_diloco.slurm.sites.requirements import kind_at
-from torchtitan_diloco.slurm.stopping import stop_island
 from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths, RunPaths, island_name
 from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
 

@@ -119,7 +119,7 @@ def run_folders(run: Path, island: int | None = None) -> list[Path]:
     from torchtitan_diloco.config.folders import run_folder
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
-    from torchtitan_diloco.config.parsing.islands import island_configs
+    from torchtitan_diloco.config.parsing.reader import island_configs
 
     config = load_config(run, needs_plugins=False).config
     views = [config, *island_configs(config)]

@@ -20,9 +20,8 @@ from torchtitan_diloco.errors import EXIT_FAILED, UserError
 from torchtitan_diloco.net.mark_status import COLUMNS, marks_lines
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.alerts import KINDS, alert_line
-from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.observe.views.status import out_of_date, run_status
 from torchtitan_diloco.observe.views.tables import printable
-from torchtitan_diloco.observe.views.verdict import out_of_date
 
 BIND = "127.0.0.1:29530"
 
@@ -182,13 +181,11 @@ def serve(read: Callable[[], Run], options: Status) -> None:
 
     from starlette.applications import Starlette
 
-    from torchtitan_diloco.hub.http.auth import Access
-    from torchtitan_diloco.hub.http.challenge import challenge_route
+    from torchtitan_diloco.hub.http.auth import Access, challenge_route
     from torchtitan_diloco.hub.http.dashboard import dashboard_routes
-    from torchtitan_diloco.net.account_tokens import READ_ONLY, account_token
     from torchtitan_diloco.net.http.server import http_server
-    from torchtitan_diloco.net.tokens import READER, account_digests
-    from torchtitan_diloco.util.listening import bind, url_of
+    from torchtitan_diloco.net.tokens import READ_ONLY, READER, account_digests, account_token
+    from torchtitan_diloco.util.network import bind, url_of
 
     host, _, port = options.bind.rpartition(":")
     host, setting = host.strip("[]"), f"--bind {options.bind}"

@@ -6,11 +6,15 @@ This module has no slow imports.
 import contextlib
 import io
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TextIO
 
 from torchtitan_diloco.errors import Finding
+
+# JOINED stdio
 
 
 class BestEffortStream:
@@ -88,3 +92,88 @@ def best_effort_output() -> Iterator[None]:
             if stream is not None:
                 stream.flush()
         sys.stdout, sys.stderr = before
+
+
+# JOINED wrapping
+# Break the long lines of every command between words, at the width of the terminal.
+#
+# Pipes and files get each line whole, because scripts read them. Commands, paths and TOML are never broken either: the
+# terminal folds a long one, and it is still copied as one line. This module has no slow imports.
+
+_ESCAPE = r"\x1b\[[0-9;?]*[A-Za-z]"
+_PROGRAMS = (
+    "torchtitan-diloco|torchrun|bash|cd|nohup|systemctl|loginctl|kill|ssh|scp|rsync|sbatch|srun|pip|python3?"
+)
+_WORD = re.compile(
+    rf"""(?P<gap>\ *)(?P<word>
+        (?:^|(?<=[: ]\ ))(?:(?:{_PROGRAMS})\ (?!\ )|(?:export\ )?[A-Z_]+=).*  # a command, to the end of its line
+      | (?:
+            `[^`]*` | "[^"]*" | (?<!\w)'[^']*'  # quoted text
+          | \ =\                                # key = value
+          | /[\w.-]+(?:\ [\w.-]+)(?=/)          # a folder with a space in its name
+          | [^ ]
+        )+
+    )""",
+    re.VERBOSE,
+)
+_VERBATIM = re.compile(r" *(--\w+\.|[\w.\[\]]+ += |[{\"#/]|\*/\d)")
+"""The start of a line of overrides, TOML, JSON, a crontab or a script, or of a line that begins with a path."""
+
+
+def wrap(text: str, width: int) -> str:
+    """Break the lines of ``text`` that exceed ``width`` columns, and indent their continuations."""
+    return "\n".join(_wrap_line(line, width) for line in text.split("\n"))
+
+
+def _wrap_line(line: str, width: int) -> str:
+    plain = _without_colours(line)
+    if len(plain.rpartition("\r")[2]) <= width or _VERBATIM.match(plain):
+        return line
+    # A description continues in its own column.
+    first_column = re.match(r" *\S+  +", plain)
+    indent = len(plain) - len(plain.lstrip(" ")) + 2
+    if first_column and first_column.end() <= width // 2:
+        indent = first_column.end()
+    lines = [""]
+    for match in _WORD.finditer(line):
+        is_begun = _without_colours(lines[-1]).strip()
+        if is_begun and len(_without_colours(lines[-1] + match[0])) > width:
+            lines.append(" " * indent + match["word"])
+        else:
+            lines[-1] += match[0]
+    return "\n".join(lines)
+
+
+def _without_colours(text: str) -> str:
+    return re.sub(_ESCAPE, "", text)
+
+
+class WrappingStream:
+    """Text stream wrapper that applies `wrap`. Other attributes are delegated to the wrapped stream."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def write(self, text: str) -> int:
+        try:
+            width = os.get_terminal_size(self._stream.fileno()).columns
+        except OSError:  # the command has detached from its terminal
+            return self._stream.write(text)
+        # rich lays out its tables for COLUMNS, and for 80 if the terminal reports no width.
+        columns = os.environ.get("COLUMNS", "")
+        self._stream.write(wrap(text, (int(columns) if columns.isdecimal() else width) or 80))
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+@contextmanager
+def wrapped_output(*, stdout: bool) -> Iterator[None]:
+    """Wrap stderr and, if asked, stdout within this context, as far as they are terminals."""
+    with ExitStack() as stack:
+        if stdout and sys.stdout is not None and sys.stdout.isatty():
+            stack.enter_context(redirect_stdout(WrappingStream(sys.stdout)))
+        if sys.stderr is not None and sys.stderr.isatty():
+            stack.enter_context(redirect_stderr(WrappingStream(sys.stderr)))
+        yield

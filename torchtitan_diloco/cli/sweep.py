@@ -16,7 +16,7 @@ from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.cli.validate import problems_of
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.parsing.shell_words import escape
+from torchtitan_diloco.config.parsing.expansion import escape
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError, unwritable
 from torchtitan_diloco.observe.views.tables import printable

@@ -13,20 +13,24 @@ from rich.console import Console
 from rich.text import Text
 
 from torchtitan_diloco.cli import arguments
-from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import hub_folder, run_folder
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.overrides import is_bare_setting
+from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.config.schema.fields import items, leaves
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULTS
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
-from torchtitan_diloco.workflows.plan.batches import estimated_shares
 from torchtitan_diloco.workflows.plan.display import share_lines
 from torchtitan_diloco.workflows.plan.model_size import known_shape, parameter_count
-from torchtitan_diloco.workflows.plan.shares import estimated_island_tokens, source_lines, source_uses
+from torchtitan_diloco.workflows.plan.shares import (
+    estimated_island_tokens,
+    estimated_shares,
+    source_lines,
+    source_uses,
+)
 
 USAGE = "usage: torchtitan-diloco validate FILE... [--island N] [--all] [--section.key value ...]"
 

@@ -4,22 +4,50 @@ A key's default is that of the last row of `TABLE` that applies, or else that of
 in any release, because a run stores the defaults of the `KEPT_KEYS` when it begins.
 """
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
-from torchtitan_diloco.config.own_loader import needs_parts, written_ranks
+from torchtitan_diloco.config.schema.catalog import unknown_base
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS, SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import declared, get, keys, put
-from torchtitan_diloco.config.schema.markers import Kept, PerIsland
+from torchtitan_diloco.config.schema.ranges import Kept, PerIsland, is_user_base
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
-from torchtitan_diloco.config.schema.titan_names import is_user_base
-from torchtitan_diloco.config.validation.config_timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.outer_step import allows_adaptive
+from torchtitan_diloco.config.validation.timeouts import commits_among_peers
 from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
-from torchtitan_diloco.util.listening import is_loopback, port_of
+from torchtitan_diloco.util.network import is_loopback, port_of
 from torchtitan_diloco.util.versions import V04
+
+# JOINED own_loader
+# Choose how the islands divide the data of a loader that job.base brings.
+
+SETTING = "data.loader_ranks"
+
+
+def needs_parts(config: RunConfig) -> bool:
+    """Return whether the islands would read the same data from the loader of job.base, unless it is told their parts."""
+    is_shared = config.data.shared and config.semi_sync.num_islands > 1 and not config.data.sources
+    if not (is_shared and is_user_base(config.job.base)) or unknown_base(config):
+        return False
+    from torchtitan_diloco.titan.generate_catalog import has_unsplit_loader  # slow: imports torch
+
+    return has_unsplit_loader(config)
+
+
+def written_ranks(config: RunConfig) -> int:
+    """Return the data-parallel ranks of the largest island whose size the file gives, or 0 if it gives none."""
+    of_every_island = (config.slurm.nodes or 1) * (config.slurm.ranks or 0)
+    ranks = max((table.nodes * (table.ranks or 0) for table in config.islands), default=of_every_island)
+    degrees = config.parallelism
+    copies = degrees.tensor_parallel_degree * degrees.pipeline_parallel_degree
+    copies *= degrees.context_parallel_degree
+    return math.ceil(ranks / copies)
+
+
+# JOINED defaults
 
 SOURCES = "data.sources"
 BEGAN_UNWEIGHTED = f"{SOURCES}.began_unweighted"

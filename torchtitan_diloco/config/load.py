@@ -9,33 +9,34 @@ from typing import Any
 import tomli
 
 from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.config.corpus_names import rename_corpora
-from torchtitan_diloco.config.dump import to_toml
 from torchtitan_diloco.config.parsing.default_layer import EDITION, DefaultLayer
-from torchtitan_diloco.config.parsing.deferred import Deferred
 from torchtitan_diloco.config.parsing.expansion import expand_paths
-from torchtitan_diloco.config.parsing.fault_tolerance import SECTION, read_fault_tolerance
-from torchtitan_diloco.config.parsing.islands import KEY, Island, read_islands
 from torchtitan_diloco.config.parsing.layers import Layer, Where, combine, origin, place
-from torchtitan_diloco.config.parsing.limits import MAX_DEPTH, MAX_FILE_BYTES, too_deep
-from torchtitan_diloco.config.parsing.options import (
+from torchtitan_diloco.config.parsing.overrides import as_arguments, parse_overrides, take_config_file
+from torchtitan_diloco.config.parsing.reader import (
+    KEY,
+    SECTION,
+    Island,
+    Reader,
     Text,
     broken_options,
     convert_options,
     declared_options,
     default_options,
+    read_fault_tolerance,
+    read_islands,
     suggest_options,
 )
-from torchtitan_diloco.config.parsing.overrides import as_arguments, parse_overrides, take_config_file
-from torchtitan_diloco.config.parsing.reader import Reader
+from torchtitan_diloco.config.parsing.titan_02 import Deferred
+from torchtitan_diloco.config.parsing.toml_text import MAX_DEPTH, MAX_FILE_BYTES, key_lines, too_deep
 from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
-from torchtitan_diloco.config.parsing.toml_text import key_lines
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
-from torchtitan_diloco.config.resolved import Resolved, base_origin
+from torchtitan_diloco.config.resolved import Resolved, base_origin, to_toml
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
 from torchtitan_diloco.config.schema.fields import get, items, keys
+from torchtitan_diloco.config.schema.ranges import TRANSFORMERS
 from torchtitan_diloco.config.schema.run import BaseCalls, RunConfig
-from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
+from torchtitan_diloco.config.tokenizer import rename_corpora
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError, Problems
 from torchtitan_diloco.config.validation.ranges import broken_ranges
@@ -43,9 +44,8 @@ from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
 from torchtitan_diloco.config.validation.timeouts import founder_notes
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.outer.plugin_options import TABLES, is_option, options_in
-from torchtitan_diloco.outer.registry import OUTER, is_known
+from torchtitan_diloco.outer.registry import OUTER, TABLES, is_known, is_option, options_in
+from torchtitan_diloco.outer.spec import RunDefaults
 
 __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_file", "to_toml"]
 

@@ -26,8 +26,7 @@ from torchtitan_diloco.config.schema.fields import (
     required,
     sections,
 )
-from torchtitan_diloco.config.schema.markers import Kept
-from torchtitan_diloco.config.schema.ranges import LONGEST_S, SECONDS, URLS, Range
+from torchtitan_diloco.config.schema.ranges import LONGEST_S, SECONDS, URLS, Kept, Range
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.config.validation.consistency import AGREED, LOCKSTEP, why_shared
 from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES

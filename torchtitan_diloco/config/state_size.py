@@ -1,7 +1,7 @@
 """The bytes of an island's state, as its settings decide them. The trainer and the planner share these formulas."""
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.codec import has_owners
+from torchtitan_diloco.config.validation.outer_step import has_owners
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 
 FLOAT32 = 4

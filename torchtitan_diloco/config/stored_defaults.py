@@ -18,10 +18,10 @@ from torchtitan_diloco.config.folders import hub_folder, island_folder, run_fold
 from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.outer.spec import RunDefaults, Source
 from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name, island_of
-from torchtitan_diloco.store.hub_terms import stored_terms
-from torchtitan_diloco.store.migrations.defaults import defaults_of, resolved_choices
+from torchtitan_diloco.store.hub_state import stored_terms
+from torchtitan_diloco.store.migrations.settings import defaults_of, resolved_choices
 
 if TYPE_CHECKING:
     from torchtitan_diloco.store.model_record import ModelRecord

@@ -7,8 +7,7 @@ torch. A plug-in transport declares its own when its module is imported.
 from contextlib import suppress
 from dataclasses import dataclass
 
-from torchtitan_diloco.outer.plugin_options import require_dataclass
-from torchtitan_diloco.outer.registry import TRANSPORT, import_plugin
+from torchtitan_diloco.outer.registry import TRANSPORT, import_plugin, require_dataclass
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

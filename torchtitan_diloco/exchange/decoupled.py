@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 import torch
 
-from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import Follower
+from torchtitan_diloco.exchange.hub_client.state_transfer import Replayed
 from torchtitan_diloco.exchange.transport import Outcome, Transport
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState

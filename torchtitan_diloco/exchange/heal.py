@@ -10,8 +10,7 @@ from torchtitan_diloco.exchange.traffic import TransferProgress
 from torchtitan_diloco.exchange.transport import LineageSuperseded
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.description import extra_names
-from torchtitan_diloco.outer.history.lineage import fork_between, is_too_old
-from torchtitan_diloco.outer.history.origin import takeovers_of
+from torchtitan_diloco.outer.history.lineage import fork_between, is_too_old, takeovers_of
 from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, StateStorage, to_hold

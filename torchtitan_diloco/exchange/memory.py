@@ -15,8 +15,17 @@ import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.peer.messages import Abandon, Effect, Finished, Renew, Send, Stage, Transfer
-from torchtitan_diloco.exchange.peer.peer_messages import Epoch, Message
+from torchtitan_diloco.exchange.peer.messages import (
+    Abandon,
+    Effect,
+    Epoch,
+    Finished,
+    Message,
+    Renew,
+    Send,
+    Stage,
+    Transfer,
+)
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import (
@@ -30,8 +39,8 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
     register_transport,
 )
-from torchtitan_diloco.outer.history.bootstrap import awaited, may_bootstrap
 from torchtitan_diloco.outer.history.lineage import is_superseded, several_ends
+from torchtitan_diloco.outer.history.membership import awaited, may_bootstrap
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, to_hold

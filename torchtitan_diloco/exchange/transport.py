@@ -14,15 +14,13 @@ import torch
 
 from torchtitan_diloco.config.traits import TransportTraits, declare_transport
 from torchtitan_diloco.errors import RunEnded, UserError
-from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.history.lineage import Fork
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
-from torchtitan_diloco.outer.outcome import SlotResult
-from torchtitan_diloco.outer.pace import Pace
+from torchtitan_diloco.outer.outcome import Receipts, SlotResult
 from torchtitan_diloco.outer.quorum import Header, Member
-from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.registry import TRANSPORT, Registry
-from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.slots import Pace, SlotClock
+from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
 
 

@@ -10,11 +10,21 @@ from starlette.responses import JSONResponse, Response
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import OPERATORS, READERS
 from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, TICK_S, Service
-from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.errors import RequestError, decoded
 from torchtitan_diloco.net.http.body import body_of
-from torchtitan_diloco.net.hub_commands import CANNOT_SKIP, ROUTE, History, RollbackRequest, Target
-from torchtitan_diloco.net.validation import decoded
+from torchtitan_diloco.net.hub_commands import (
+    AMENDMENTS_ROUTE,
+    CANNOT_SKIP,
+    ROLLBACK_ROUTE,
+    AmendRequest,
+    Entry,
+    History,
+    Listing,
+    RollbackRequest,
+    Target,
+)
 from torchtitan_diloco.outer.description import leases_of
+from torchtitan_diloco.outer.history.in_effect import describe, new_request_id
 from torchtitan_diloco.outer.history.rollback import is_discarded, rollbacks_of, rolled_back, unsupported
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.store.commit_marker import incomplete
@@ -22,6 +32,8 @@ from torchtitan_diloco.store.milestones import Milestone
 from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
+
+# JOINED operator_routes
 
 REMEDY = "the hub has no usable milestone (milestones.interval); give the run folder of any site, which has its checkpoints"
 
@@ -31,8 +43,8 @@ class Rollbacks:
 
     def __init__(self, service: Service, is_relay: bool) -> None:
         self._hub, self._is_relay, self._lock = service.hub, is_relay, asyncio.Lock()
-        service.add_route("GET", ROUTE, self._list, READERS)
-        service.add_route("POST", ROUTE, self._roll_back, OPERATORS)
+        service.add_route("GET", ROLLBACK_ROUTE, self._list, READERS)
+        service.add_route("POST", ROLLBACK_ROUTE, self._roll_back, OPERATORS)
 
     async def _milestones(self) -> list[Milestone]:
         """List those of the surviving history. Raises RequestError."""
@@ -95,3 +107,33 @@ def _damage(milestone: Milestone) -> str:
         return ""
     tensors = {name: entry for name, entry in milestone.files.items() if name.endswith(".safetensors")}
     return incomplete(milestone.path, tensors)
+
+
+# JOINED amendments
+# The hub's routes for `torchtitan-diloco amend`.
+
+REQUEST_LIMIT = 64 << 10  # bytes
+
+
+class Amendments:
+    """Serves the requests and their list. ``is_relay`` means that the hub only relays a gossip run's messages."""
+
+    def __init__(self, service: Service, is_relay: bool) -> None:
+        self._hub, self._is_relay = service.hub, is_relay
+        service.add_route("GET", AMENDMENTS_ROUTE, self._list, READERS)
+        service.add_route("POST", AMENDMENTS_ROUTE, self._request, OPERATORS)
+
+    async def _list(self, request: Request) -> Response:
+        run = self._hub.run
+        listing = Listing(run.requests.listing(run.amendments), sorted(self._hub.membership.members))
+        return JSONResponse(msgspec.to_builtins(listing))
+
+    async def _request(self, request: Request) -> Response:
+        changes = decoded(await body_of(request, REQUEST_LIMIT), AmendRequest, "amendment").changes
+        if self._is_relay:
+            raise RequestError(
+                "malformed", 'no setting can be changed in a live run with semi_sync.method = "gossip"'
+            )
+        entry = self._hub.request_amendment(Entry(new_request_id(), changes))
+        logger.warning("an operator has requested %s", describe(changes))
+        return JSONResponse(msgspec.to_builtins(entry))

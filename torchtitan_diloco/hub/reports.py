@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,39 +13,43 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
-from torchtitan_diloco.hub.backlog import SAMPLE_S, Backlog
-from torchtitan_diloco.hub.health import HubHealth
+from torchtitan_diloco.config.schema.monitoring import AlertsConfig
+from torchtitan_diloco.hub.health import SAMPLE_S, Backlog, HubHealth
 from torchtitan_diloco.hub.http.auth import ISLANDS
 from torchtitan_diloco.hub.http.dashboard import dashboard_routes
-from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, Service, member_of
-from torchtitan_diloco.hub.http.status import members_of, status_of
+from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, Service, member_of, members_of, status_of
+from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.watches import Watches, waiting_bytes
 from torchtitan_diloco.net import spool_files
-from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.alerts import AlertPush
+from torchtitan_diloco.net.errors import RequestError, decoded
 from torchtitan_diloco.net.http.body import body_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.reports import ROUTE, membership_report, report_folder
-from torchtitan_diloco.net.validation import decoded
-from torchtitan_diloco.observe.summary.model import ACTIVE, HubState, IslandReport, Run
-from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
-from torchtitan_diloco.observe.summary.stored import (
+from torchtitan_diloco.observe.summary.folder import (
     Received,
+    apply_rollbacks,
     load_hub_state,
     load_reports,
+    mark_retired,
+    mark_unmerged,
     save_hub_state,
     save_report,
 )
-from torchtitan_diloco.observe.views.alerts import different_optimizers
+from torchtitan_diloco.observe.summary.model import ACTIVE, HubState, IslandReport, Run
+from torchtitan_diloco.observe.views.alerts import Alert, different_optimizers
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.util.runtime import ThreadFailure, describe_failure
 from torchtitan_diloco.util.units import duration
 
 logger = logging.getLogger(__name__)
+
+# JOINED reports
 
 SAVE_S = 5.0
 SCAN_S = 1.0
@@ -343,3 +347,39 @@ def _apply_membership(report: IslandReport, member: dict[str, Any]) -> None:
     elif not same and known.state in ACTIVE and not _has_outlived(report, member):
         report.summary = replace(summary, state=known.state, reason="")
         report.alive, report.delay_s = True, report.quiet_s
+
+
+# JOINED alerts
+# Push the alerts that the hub sees, without holding up its event loop.
+
+CHECK_S = 2.0
+
+
+class HubAlerts:
+    """Follows the run that ``read`` returns."""
+
+    def __init__(self, config: AlertsConfig, name: str, folder: Path | None, read: Callable[[], Run]) -> None:
+        self._push, self._read = AlertPush(config, name, folder and HubPaths(folder).alerts), read
+        self._has_failed = False
+
+    async def follow(self) -> None:
+        while True:
+            try:
+                await asyncio.to_thread(self._push.observe, self._read())
+                self._has_failed = False
+            except Exception:  # one odd report must not end the alerts for the rest of the run
+                if not self._has_failed:
+                    logger.exception("the run's alerts cannot be determined")
+                self._has_failed = True
+            await asyncio.sleep(CHECK_S)
+
+    def close(self, fault: BaseException | None) -> None:
+        """Send the last messages, after the event loop has ended. ``fault`` is the error that stops the hub, if any."""
+        if isinstance(fault, Fenced):  # the folder and its queues belong to the other hub
+            self._push.close(0.0)
+            return
+        # The next hub raises the same kind, so one that fails at every start sends a single message.
+        self._push.observe(
+            self._read(), [Alert("hub_crashed", f"the hub has stopped: {fault}")] if fault else []
+        )
+        self._push.close()

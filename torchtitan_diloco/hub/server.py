@@ -6,25 +6,21 @@ from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
+from torchtitan_diloco.config.schema.monitoring import AlertsConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.alerts import HubAlerts
-from torchtitan_diloco.hub.amendments import Amendments
 from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.membership import ActiveClock, Timeouts
 from torchtitan_diloco.hub.core.rounds import Script
-from torchtitan_diloco.hub.core.timeouts import ActiveClock, Timeouts
-from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.http.auth import Access, reload_credentials
 from torchtitan_diloco.hub.http.bodies import server_of
-from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.http.routes import Service
-from torchtitan_diloco.hub.operator_routes import Rollbacks
-from torchtitan_diloco.hub.reports import Reports
+from torchtitan_diloco.hub.operator_routes import Amendments, Rollbacks
+from torchtitan_diloco.hub.reports import HubAlerts, Reports
 from torchtitan_diloco.hub.spool import SpoolReader
-from torchtitan_diloco.hub.spool_folders import SpoolFolders, is_pattern
-from torchtitan_diloco.hub.storage.gossip_progress import GossipProgress
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
+from torchtitan_diloco.hub.spool_sites import SpoolFolders, is_pattern
+from torchtitan_diloco.hub.storage.island_records import GossipProgress
 from torchtitan_diloco.hub.storage.result_log import ResultLog
-from torchtitan_diloco.hub.storage.store import FileStore, NoStore
+from torchtitan_diloco.hub.storage.store import DiskPolicy, FileStore, NoStore
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import RemoteTensorFiles, WorkerPool
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, start_pool
@@ -32,7 +28,7 @@ from torchtitan_diloco.net.http.server import ListeningSocket
 from torchtitan_diloco.net.http.tls import check_certificate
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.store.folder import HubPaths
-from torchtitan_diloco.util.listening import bind, url_of
+from torchtitan_diloco.util.network import bind, url_of
 from torchtitan_diloco.util.runtime import end_training, start_thread, watching_threads
 
 logger = logging.getLogger(__name__)

@@ -34,11 +34,10 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.kernels import buffer_pool, jit
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
-from torchtitan_diloco.outer.moments import EXP_AVG_SQ
-from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.slots import EXP_AVG_SQ, SlotClock
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.files import DIRECT_BYTES, write_whole
-from torchtitan_diloco.util.listening import bind, url_of
+from torchtitan_diloco.util.network import bind, url_of
 from torchtitan_diloco.util.runtime import report_only, start_thread
 
 MERGES, MERGES_S = 6, 3.0

@@ -10,21 +10,27 @@ to and from the service or its workers, which need no access to the folder.
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import httpx
+import torch
 import xxhash
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.core.run import HubRun
+from torchtitan_diloco.hub.core.state_transfer import Pin
 from torchtitan_diloco.hub.http.auth import SPOOL
 from torchtitan_diloco.hub.http.routes import STATUS, Service
-from torchtitan_diloco.hub.spool_parts import Attachment, worker_at
+from torchtitan_diloco.hub.remote_tensor import place_of
+from torchtitan_diloco.hub.storage.result_log import LogEntry
+from torchtitan_diloco.hub.workers.pool import Worker, WorkerPool
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.http.client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
+from torchtitan_diloco.net.hub_messages import state_key
 from torchtitan_diloco.net.hub_protocol import Behind, HubNote, Pending, Problem, Unknown, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import (
@@ -38,12 +44,59 @@ from torchtitan_diloco.net.spool_files import (
     folders,
     read_piece,
 )
-from torchtitan_diloco.net.state_key import state_key
-from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.sharded import read_bytes
+from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
+
+# JOINED spool_parts
+# The hub's tensors as streams of bytes for spool files, whether this process or a worker holds them.
+
+
+@dataclass(frozen=True, slots=True)
+class Attachment:
+    """A tensor to send with a response.
+
+    Attributes:
+        pin: Keeps the tensor available. None for a result in a worker's log.
+        place: Its URL at a worker; empty if this process holds it.
+    """
+
+    nbytes: int
+    pin: Pin | None
+    place: str
+
+    @classmethod
+    def of(cls, source: Pin | torch.Tensor) -> "Attachment":
+        pin = source if isinstance(source, Pin) else Pin(source)
+        return cls(pin.data.nbytes, pin, place_of(pin.data))
+
+    @classmethod
+    def of_result(cls, run: HubRun, entry: LogEntry) -> "Attachment":
+        """Raises RequestError if the log has lost the result."""
+        if run.backend.remote:
+            return cls(entry.record.nbytes, None, run.log.place(entry))
+        return cls.of(run.log.payload(entry.parent))
+
+    def pieces(self, run: HubRun, member: Member) -> Iterator[bytes | memoryview]:
+        """Yield the bytes for an island. Blocks, and raises as ``Worker.relay`` does."""
+        for start in range(0, self.nbytes, PIECE):
+            size = min(PIECE, self.nbytes - start)
+            if self.place:
+                yield worker_at(run, self.place).relay("GET", self.place, member, offset=start, size=size)
+            else:
+                assert self.pin is not None
+                yield read_bytes(self.pin.data, start, start + size)
+
+
+def worker_at(run: HubRun, place: str) -> Worker:
+    assert isinstance(run.backend, WorkerPool)
+    return run.backend.at(place)
+
+
+# JOINED spool
 
 PAUSE_S = 0.25  # folder polling interval
 NOTES_S = 1.0  # minimum interval between notes to an island

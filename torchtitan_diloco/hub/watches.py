@@ -14,8 +14,8 @@ from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.spool_files import Name, folders
+from torchtitan_diloco.observe.summary.folder import Received
 from torchtitan_diloco.observe.summary.model import HubState, IslandReport, Summary
-from torchtitan_diloco.observe.summary.stored import Received
 from torchtitan_diloco.observe.summary.watch import DELAYS, LEAST_S, Activity, Facts, Watch, advance
 from torchtitan_diloco.observe.views.alerts import SPOOL_MERGE_S
 from torchtitan_diloco.outer.quorum import Member

@@ -9,10 +9,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.rank_pool import RankPool
-from torchtitan_diloco.island.routing import Shards
+from torchtitan_diloco.island.sharding import Shards
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
+from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat, whole
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.sharded import Extent, Handle, ShardedTensor
 from torchtitan_diloco.outer.state import OuterStep, OuterStepResult

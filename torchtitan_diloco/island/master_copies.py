@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from torchtitan_diloco.island.checkpoint_staging import local
+from torchtitan_diloco.island.staging import local
 
 MAX_DEPTH = 10
 COMPARED_VALUES = 16

@@ -5,9 +5,12 @@ merely states which box of which tensor it holds. Names are canonical (see `isla
 activation checkpointing, in parallelism and in their TorchTitan version.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+import hashlib
+import json
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -15,17 +18,50 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.device_copies import DeviceCopies
 from torchtitan_diloco.island.group import GATEWAY, Channel, IslandGroup
 from torchtitan_diloco.island.master_copies import MasterCopies
-from torchtitan_diloco.island.routing import Route, Shards
-from torchtitan_diloco.island.sharding import Box, Layout, Report, UnsupportedLayout, box_of
+from torchtitan_diloco.island.sharding import Box, Layout, Report, Route, Shards, UnsupportedLayout, box_of
 from torchtitan_diloco.island.staging import Staging
 from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout, modules_of_type
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat
+from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat
 from torchtitan_diloco.outer.sharded import Extent
+from torchtitan_diloco.store import commit_marker
+from torchtitan_diloco.store.folder import StepPaths
+from torchtitan_diloco.store.outer_state import State
+
+# JOINED device_copies
+# Keep the fragments that are being exchanged on the device, so that a rebase need not upload them again.
+
+MAX_FRAGMENTS = 2
+"""A result normally arrives before the second next fragment is sent."""
+
+
+class DeviceCopies:
+    """Device copies of host shards, for at most ``MAX_FRAGMENTS`` fragments and half of the model's ``numel``."""
+
+    def __init__(self, numel: int) -> None:
+        self._max_numel = numel // 2
+        self._copies: dict[Fragment, tuple[Shards, Shards]] = {}  # on the host, on the device
+
+    def keep(self, fragment: Fragment, host: Shards, copy: Callable[[], Shards]) -> None:
+        """Keep ``copy()``, which has the values of ``host``, if there is room. Replaces the fragment's earlier copy."""
+        self.discard(fragment)
+        numel = fragment.numel + sum(kept.numel for kept in self._copies)
+        if len(self._copies) < MAX_FRAGMENTS and numel <= self._max_numel:
+            self._copies[fragment] = host, copy()
+
+    def take(self, fragment: Fragment, host: Shards) -> Shards:
+        """Release the fragment's copy. Return it if it was made for ``host``, and ``host`` otherwise."""
+        source, copy = self._copies.pop(fragment, (host, host))
+        return copy if source is host else host
+
+    def discard(self, fragment: Fragment) -> None:
+        self._copies.pop(fragment, None)
+
+
+# JOINED parameters
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -301,3 +337,69 @@ def cut(buffer: torch.Tensor, shards: list[Shard]) -> Iterator[Held]:
     for shard in shards:
         yield shard, buffer[offset : offset + shard.inside.numel].view(shard.inside.shape)
         offset += shard.inside.numel
+
+
+# JOINED frozen
+# Frozen parameters, which islands neither train nor exchange.
+
+MARK = "without_frozen"
+"""Key in a checkpoint's outer.json if its outer state omits frozen parameters."""
+
+
+def freeze(
+    model_parts: Sequence[nn.Module], modules: Sequence[str], group: IslandGroup | None = None
+) -> set[str]:
+    """Freeze the named modules, and return the canonical names of all the island's frozen parameters.
+
+    Call on all ranks before the first forward pass. Raises UserError if ``modules`` does not fit the model.
+    """
+    layout = [tensor for tensor in canonical_layout(model_parts) if isinstance(tensor.source, nn.Parameter)]
+    frozen = {t.name: not t.source.requires_grad or _within(t.name, modules) for t in layout}
+    for tensor in layout:
+        if frozen[tensor.name]:
+            tensor.source.requires_grad_(False)
+    for of_rank in group.all_gather(frozen) if group else ():
+        frozen |= of_rank
+    if unknown := [module for module in modules if not any(_within(name, [module]) for name in frozen)]:
+        there = ", ".join(dict.fromkeys(name.partition(".")[0] for name in frozen))
+        raise UserError(
+            f'model.freeze: "{unknown[0]}" has no parameters of its own; name {there} or a part such as layers.0'
+        )
+    for gate in filter(lambda name: ".w1" in name, frozen) if modules else ():
+        if frozen.get(up := gate.replace(".w1", ".w3"), frozen[gate]) != frozen[gate]:
+            raise UserError(
+                f"model.freeze: {gate} and {up} are one tensor since TorchTitan 0.4; freeze both or neither"
+            )
+    if modules and all(frozen.values()):
+        raise UserError("model.freeze: leaves nothing to train; remove a module")
+    return {name for name in frozen if frozen[name]}
+
+
+def _within(name: str, modules: Iterable[str]) -> bool:
+    return any(f"{name}.".startswith(f"{module}.") for module in modules)
+
+
+def were_exchanged(checkpoints: Path) -> bool:
+    """Whether the island's newest outer state includes frozen parameters, so that its run must keep exchanging them."""
+    for checkpoint in commit_marker.checkpoints(checkpoints):
+        try:
+            return MARK not in json.loads(StepPaths(checkpoint.path).description.read_text())
+        except (OSError, ValueError):  # loading reports damage
+            continue
+    return False
+
+
+def marked(state: State, parameters: IslandParameters) -> State:
+    """Add `MARK` to an outer state that omits frozen parameters."""
+    return (state[0] | {MARK: True}, state[1]) if parameters.omitted and state[0] else state
+
+
+def checksum(parameters: IslandParameters) -> str:
+    """Identify the omitted parameters by the sums of their bit patterns, which no sharding changes. Collective."""
+    own = {
+        name: int(shard.float().view(torch.int32).sum(dtype=torch.int64))
+        for name, shard in parameters.omitted_shards()
+    }
+    ranks = parameters.group.all_gather(own)
+    sums = {name: sum(rank.get(name, 0) for rank in ranks) for name in sorted(parameters.omitted)}
+    return hashlib.sha256(json.dumps(sums).encode()).hexdigest()[:16]

@@ -21,10 +21,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from torchtitan_diloco.errors import drop_tracebacks
 from torchtitan_diloco.island.group import GATEWAY, Channel
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.sharded import Buffer, Call, Handle, ShardedTensor
-from torchtitan_diloco.tracebacks import drop_tracebacks
 from torchtitan_diloco.util.runtime import end_training, in_background, start_thread
 
 TIMEOUT = timedelta(days=20)  # ranks are idle between slots; the watchdog and torchrun detect a lost rank

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.dump import describe_changes
+from torchtitan_diloco.config.resolved import describe_changes
 from torchtitan_diloco.data.reading.streams import Source, check_streams
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.description import agreed_in
-from torchtitan_diloco.outer.identity import Identity, changed
 from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
+from torchtitan_diloco.outer.spec import Identity, changed
 from torchtitan_diloco.store.folder import StepPaths
 
 

@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.checkpoint_staging import local
+from torchtitan_diloco.island.staging import local
 from torchtitan_diloco.titan.utils import canonical_fqn
 from torchtitan_diloco.util.versions import V04
 

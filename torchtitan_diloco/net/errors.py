@@ -1,10 +1,16 @@
 """Errors for rejected hub requests. A rejected request never changes the hub's state."""
 
-from typing import Any, Literal
+import json
+from typing import Any, Literal, TypeVar
+
+import msgspec
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.net.protocol import PROTOCOL
-from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.outer.description import parse_description
+from torchtitan_diloco.outer.spec import RunDefaults
+
+# JOINED errors
 
 Kind = Literal[
     "malformed", "refused", "stranger", "gone", "forbidden", "unseated", "untrusted", "busy", "rolled_back", "other_run",
@@ -53,3 +59,59 @@ class Busy(RequestError):
     def __init__(self, reason: str, retry_s: float) -> None:
         super().__init__("busy", reason)
         self.retry_s = retry_s
+
+
+# JOINED validation
+# Validate the structure of messages before they reach the hub.
+
+DEEPEST = 16  # maximum nesting depth
+
+T = TypeVar("T")
+
+
+def message(body: bytes) -> dict[str, Any]:
+    """Parse a JSON object whose values can be serialized again. Raises RequestError."""
+
+    def refuse(constant: str) -> None:
+        raise ValueError(f"{constant} is not valid JSON")
+
+    try:
+        data = json.loads(body.decode(), parse_constant=refuse)
+        if b"\\u" in body:
+            json.dumps(data, ensure_ascii=False).encode()  # rejects lone surrogates
+    except (ValueError, RecursionError) as error:
+        raise RequestError("malformed", f"the body is not valid JSON: {error}") from None
+    if not isinstance(data, dict):
+        raise RequestError("malformed", "the body is not a JSON object")
+    level: list[Any] = [data]
+    for _ in range(DEEPEST):
+        level = [child for value in level for child in children(value)]
+    if level:
+        raise RequestError("malformed", f"the body has more than {DEEPEST} levels")
+    return data
+
+
+def decoded(body: bytes, schema: type[T], name: str) -> T:
+    """Parse JSON as ``schema``. Raises RequestError, which calls the message ``name``."""
+    try:
+        return msgspec.json.decode(body, type=schema)
+    except (ValueError, RecursionError) as error:
+        raise RequestError("malformed", f"invalid {name}: {error}") from None
+
+
+def children(value: Any) -> list[Any]:
+    if isinstance(value, dict):
+        return list(value.values())
+    return value if isinstance(value, list) else []
+
+
+def whole(text: str, name: str) -> int:
+    """Parse a natural number from digits. Raises RequestError."""
+    if not text.isascii() or not text.isdigit() or len(text) > 15:
+        raise RequestError("malformed", f"{name} is {text!r}, not a number")
+    return int(text)
+
+
+def described(state: Any, fragments: int) -> dict[str, Any]:
+    """Check a description from ``OuterState.describe``. Raises ValueError, TypeError or KeyError."""
+    return dict(parse_description(state, fragments))

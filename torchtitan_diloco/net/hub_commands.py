@@ -2,31 +2,37 @@
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, TypeVar
 
 import httpx
 import msgspec
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.net.mark_queries import with_news
+from torchtitan_diloco.net.http.client import EPOCH, ISLAND, RUN, HubAuth, as_header, make_client, route_to
+from torchtitan_diloco.net.http.tls import client_context
+from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
+from torchtitan_diloco.net.mark_status import with_news
 from torchtitan_diloco.net.marks import marks_of_run, replica_ids
 from torchtitan_diloco.net.reachability import moved_address, needs_lighthouse
 from torchtitan_diloco.net.reports import RemoteRun
+from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.outer.budget import merged_tokens
-from torchtitan_diloco.outer.history.lineage import tokens_of
-from torchtitan_diloco.outer.history.origin import UNKNOWN, origin_of
+from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, TOKENS, WEIGHTS
+from torchtitan_diloco.outer.history.lineage import UNKNOWN, origin_of, tokens_of
 from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, standing
 from torchtitan_diloco.store.commit_marker import Files
-from torchtitan_diloco.store.rollback_requests import read_news, store_news
-from torchtitan_diloco.store.rollbacks import newest_state
+from torchtitan_diloco.store.rollbacks import newest_state, read_news, store_news
 from torchtitan_diloco.util.schema import Natural
 
 logger = logging.getLogger(__name__)
 
-ROUTE = "/rollback"
+# JOINED hub_commands
+
+ROLLBACK_ROUTE = "/rollback"
 ASK_S = 5.0
 CANNOT_SKIP = (
     "--skip-data: the run has recorded no data positions, as before release 1.0 without [[data.sources]]; to skip the data "
@@ -111,13 +117,146 @@ class RemoteRollback(RemoteRun):
     role = "operator"
 
     def history(self) -> History:
-        return self._decode(self._send("GET", ROUTE))
+        return self._decode(self._send("GET", ROLLBACK_ROUTE))
 
     def roll_back(self, request: RollbackRequest) -> None:
         """Return once the hub has stored the rolled-back state, which takes as long as reading and writing it."""
         timeout = httpx.Timeout(None, connect=self._client.timeout.connect)
-        self._decode(self._send("POST", ROUTE, json=msgspec.to_builtins(request), timeout=timeout))
+        self._decode(self._send("POST", ROLLBACK_ROUTE, json=msgspec.to_builtins(request), timeout=timeout))
 
     def _decode(self, response: httpx.Response) -> History:
         unknown = "cannot roll back; give the address of a hub, or upgrade that hub"
         return self._reply(response, History, unknown, "use --list to check whether the run was rolled back")
+
+
+# JOINED amendments
+# The messages of `torchtitan-diloco amend URL`, and its client.
+
+T = TypeVar("T")
+
+AMENDMENTS_ROUTE = "/amendments"
+CHOICES = (
+    f"you can change {', '.join(key for key in AMENDABLE if key not in (WEIGHTS, LR_SCALE))}; --weights sets the "
+    "weights of the data, and --lr-scale scales the inner learning rate"
+)
+
+
+class AmendRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Setting -> new value. The weights are a list in the order of the sources."""
+
+    changes: dict[str, Any]
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """A request and its fate. An adopted one applies from ``slot`` on, and a dropped one has a ``reason``."""
+
+    id: str
+    changes: dict[str, Any]
+    status: Literal["pending", "adopted", "dropped"] = "pending"
+    slot: int | None = None
+    reason: str = ""
+
+
+class Listing(msgspec.Struct, frozen=True):
+    """A run's amendments, oldest first, and the islands that take part in it now."""
+
+    entries: list[Entry]
+    members: list[int]
+
+
+def require_method(method: str, keys: Iterable[str], choices: str = CHOICES) -> None:
+    """Raise UserError if a setting cannot be amended in a run with this method."""
+    traits = method_traits(method)
+    for key in keys:
+        if traits.gossip:
+            raise UserError(f'{key} cannot be changed in a live run with semi_sync.method = "{method}"')
+        if key not in AMENDABLE:
+            raise UserError(f"{key} cannot be changed in a live run; {choices}")
+        if not traits.has_slots or (traits.plain_average and key.startswith("semi_sync.outer.")):
+            why = "has no outer optimizer" if traits.plain_average else "has no slots at which to apply it"
+            raise UserError(f'{key} cannot be changed in this run: semi_sync.method = "{method}" {why}')
+
+
+def run_is_done(changes: Mapping[str, Any]) -> str:
+    how = f"; to continue it, raise {TOKENS} in its file and start it again" if TOKENS in changes else ""
+    return f"the run is done, so there is nothing left to change{how}"
+
+
+class RemoteAmendments(RemoteRun):
+    """Amends a run through its hub. Methods raise UserError."""
+
+    role = "operator"
+
+    def listing(self) -> Listing:
+        return self._decode(self._send("GET", AMENDMENTS_ROUTE), Listing)
+
+    def request(self, changes: dict[str, Any]) -> Entry:
+        """Return once the hub has stored the request."""
+        return self._decode(
+            self._send("POST", AMENDMENTS_ROUTE, json=msgspec.to_builtins(AmendRequest(changes))), Entry
+        )
+
+    def _decode(self, response: httpx.Response, kind: type[T]) -> T:
+        unknown = "takes no amendments; give the address of a hub, upgrade that hub, or run amend at a site"
+        return self._reply(
+            response, kind, unknown, "use --list to check whether the hub has received the request"
+        )
+
+
+# JOINED eviction
+# The client of `torchtitan-diloco hub evict`.
+
+
+class RemoteEviction(RemoteRun):
+    """Evicts islands through a hub."""
+
+    role = "operator"
+
+    def evict(self, island: int) -> None:
+        """Raises UserError."""
+        response = self._send("POST", f"/evict/{island}")
+        if EPOCH not in response.headers:
+            raise UserError(f"{self._url} is not a hub (HTTP {response.status_code}); give the hub's address")
+        if not response.is_success:
+            raise UserError(f"{response.json()['error']}; `status` lists the islands")
+
+
+# JOINED run_terms
+# Ask a hub for the run's settings, without joining the run.
+
+TERMS_ROUTE = "/terms"
+TIMEOUT_S = 5.0
+
+
+def fetch_terms(config: RunConfig) -> dict[str, Any]:
+    """Return the run's ``terms``, ``state`` and pending ``requests``; nothing before the run has begun.
+
+    Raises:
+        ConnectionError: No address leads to a hub.
+        OtherRelease: The hub has another protocol number.
+        UserError: The hub refuses the island, or the token, the CA file or the proxy cannot be used.
+    """
+    transport = config.transport
+    headers = {RUN: as_header(config.job.name), ISLAND: str(config.island.id)}
+    auth = HubAuth(TokenFile(transport.token_file), transport.urls)
+    trusted = client_context(transport.ca_file)
+    problems = []
+    with make_client(transport.urls, headers, trusted, 1, httpx.Timeout(TIMEOUT_S), auth=auth) as client:
+        for url in transport.urls:
+            try:
+                response = client.get(url.rstrip("/") + TERMS_ROUTE, params=THIS_RELEASE.to_json())
+                if EPOCH in response.headers and response.status_code in (200, 403, 404, 409):
+                    return _terms_in(response, url, config.island.id)
+                problems.append(f"{route_to(url)} answers {response.status_code}")
+            except (httpx.HTTPError, httpx.InvalidURL, ValueError, KeyError, TypeError) as error:
+                problems.append(f"{route_to(url)}: {str(error) or type(error).__name__}")
+    raise ConnectionError(", and ".join(problems))
+
+
+def _terms_in(response: httpx.Response, url: str, island: int) -> dict[str, Any]:
+    reply = dict(response.json())
+    if error := Release.from_json(reply).mismatch(here=f"island {island}", there=f"the hub at {url}"):
+        raise error
+    if not response.is_success:
+        raise UserError(f"{url} refuses island {island}: {reply['error']}")
+    return reply if "terms" in reply else {}

@@ -7,12 +7,12 @@ from math import prod
 from typing import Annotated, Any, Literal, NotRequired, TypedDict, TypeVar
 
 import torch
+import xxhash
 from msgspec import Meta, to_builtins
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.config.schema.fields import declared
-from torchtitan_diloco.config.schema.markers import OfRule
-from torchtitan_diloco.config.schema.ranges import OUTER_LR, Range
+from torchtitan_diloco.config.schema.ranges import OUTER_LR, OfRule, Range
 from torchtitan_diloco.config.schema.semi_sync import (
     CodecConfig,
     MergeConfig,
@@ -22,7 +22,7 @@ from torchtitan_diloco.config.schema.semi_sync import (
 )
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import OtherRelease
-from torchtitan_diloco.net.errors import Busy, RequestError
+from torchtitan_diloco.net.errors import Busy, RequestError, described
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.outer_factory import (
     build_codec,
@@ -34,29 +34,40 @@ from torchtitan_diloco.net.outer_factory import (
     merge_weight,
     with_lr_factors,
 )
-from torchtitan_diloco.net.validation import described
-from torchtitan_diloco.outer import model_outputs
+from torchtitan_diloco.outer import spec as model_outputs
 from torchtitan_diloco.outer.budget import Budget
-from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, averaged_names
 from torchtitan_diloco.outer.history.amendments import TOKENS, differences, differing_values
-from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in
+from torchtitan_diloco.outer.history.rollback import generation_of, standing
 from torchtitan_diloco.outer.merge.merger import Merger
-from torchtitan_diloco.outer.moments import MomentSchedule
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.outcome import SlotResult
-from torchtitan_diloco.outer.plugin_options import options_in
-from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Shape, installed, require_outer_optimizer
-from torchtitan_diloco.outer.samples.first_sequence import FirstSequence
+from torchtitan_diloco.outer.quorum import Member, Weight
+from torchtitan_diloco.outer.registry import (
+    OUTER,
+    SHIPPED,
+    Shape,
+    installed,
+    options_in,
+    require_outer_optimizer,
+)
+from torchtitan_diloco.outer.samples.assignment import FirstSequence
 from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
-from torchtitan_diloco.outer.shares import Weight
-from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.spec import UNFUSED_RDA, describe_differences
+from torchtitan_diloco.outer.slots import MomentSchedule, SlotClock
+from torchtitan_diloco.outer.spec import (
+    CHAT_ENCODING,
+    UNFUSED_RDA,
+    RunDefaults,
+    changed,
+    describe_differences,
+    identity_in,
+)
 from torchtitan_diloco.outer.state import FragmentState, OuterState
-from torchtitan_diloco.store.migrations.slot_record import migrate_slot_record
+from torchtitan_diloco.store.migrations.records import migrate_slot_record
 from torchtitan_diloco.util.schema import LARGEST, convert
+
+# JOINED hub_messages
 
 RETRY_S = 1.0
 MOST_FRAGMENTS, MOST_VALUES = 10_000, 1 << 40
@@ -508,3 +519,19 @@ class SlotRecord(SlotResult):
         if record.discounts and len(record.discounts) != len(record.weights):
             raise ValueError(f"malformed outcome with the discounts {record.discounts}")
         return record
+
+
+# JOINED state_key
+# The name by which islands and hub refer to one outer state.
+
+
+def state_key(description: Mapping[str, Any]) -> str:
+    """Hash the generation, slot, anchors and lineages of a state given by ``OuterState.describe``."""
+    fragments = " ".join(entry["digest"] + entry["lineage"] for entry in description["fragments"])
+    place = standing(generation_of(description), description["slot"])
+    return xxhash.xxh3_128_hexdigest(f"{place} {fragments}".encode())
+
+
+def key_of_state(state: OuterState) -> str:
+    """Return a state's ``state_key``, in a time that does not depend on the number of islands or streams."""
+    return state_key(replace(state, positions={}, members={}).describe())

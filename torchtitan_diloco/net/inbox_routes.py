@@ -10,11 +10,10 @@ import xxhash
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.errors import RequestError, message, whole
 from torchtitan_diloco.net.http.body import CHUNK_LIMIT, body_of, query
 from torchtitan_diloco.net.http.client import CHECKSUM, INCARNATION, ISLAND
 from torchtitan_diloco.net.inbox import UNORDERED, Address, Inbox, Status
-from torchtitan_diloco.net.validation import message, whole
 from torchtitan_diloco.outer.quorum import Member
 
 STATUS, MESSAGE = "/gossip/status", "/gossip/message"

@@ -6,7 +6,7 @@ from dataclasses import replace
 import torch
 
 from torchtitan_diloco.config.schema.fields import declared
-from torchtitan_diloco.config.schema.markers import OfRule
+from torchtitan_diloco.config.schema.ranges import OfRule
 from torchtitan_diloco.config.schema.semi_sync import (
     CodecConfig,
     MergeConfig,
@@ -17,17 +17,14 @@ from torchtitan_diloco.config.schema.semi_sync import (
 )
 from torchtitan_diloco.outer.codec import Codec, make_codec
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec, averaged_names
-from torchtitan_diloco.outer.merge.forwarding import ForwardingMerger
-from torchtitan_diloco.outer.merge.merger import Merger
+from torchtitan_diloco.outer.merge.merger import ForwardingMerger, Merger, count_for
 from torchtitan_diloco.outer.merge.registry import MEAN, MergeRule, select_groups, select_rules
 from torchtitan_diloco.outer.merge.rules import MergeContext
-from torchtitan_diloco.outer.merge.slices import count_for
 from torchtitan_diloco.outer.merge.tensor_merger import MergePolicy, TensorMerger
-from torchtitan_diloco.outer.moments import MomentSchedule
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.outer.optim.schedule import Schedule
-from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.slots import MomentSchedule, SlotClock
 
 
 def build_optimizer(config: OuterConfig, clock: SlotClock) -> OuterOptimizer:

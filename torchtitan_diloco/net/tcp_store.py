@@ -6,7 +6,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from torchtitan_diloco.util.listening import bind, bracketed
+from torchtitan_diloco.util.network import bind, bracketed
 
 
 def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore, str]:

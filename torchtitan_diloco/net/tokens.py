@@ -2,22 +2,111 @@
 
 import hashlib
 import hmac
+import json
 import logging
 import os
 import re
+import secrets
 import shlex
 import tomllib
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Self
 
+from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.config.schema.run import TransportConfig
-from torchtitan_diloco.errors import Finding, UserError, WrongToken
-from torchtitan_diloco.net.account_tokens import GUIDE, READ_ONLY, account_token
+from torchtitan_diloco.errors import Finding, UserError, WrongToken, os_reason
 from torchtitan_diloco.net.http.tls import client_context
+from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.store.folder import island_name
+from torchtitan_diloco.util.files import config_folder
+from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
+
+# JOINED account_tokens
+# The tokens that are kept for the user's account, and that every run uses unless it names others.
+
+FOLDER = "TORCHTITAN_DILOCO_TOKENS"
+"""The environment variable that hands the tokens' folder to child processes, and into containers."""
+FULL = "token"
+"""The file of the token that permits everything."""
+READ_ONLY = "reader.token"
+"""The file of the token for browsers and scrapers."""
+GUIDE = "docs/guides/access.md"
+WRITE_S = 2.0
+"""How long an empty token's file may be one that another process is writing."""
+
+
+def token_path(name: str = FULL) -> Path:
+    return Path(os.environ.get(FOLDER) or config_folder()) / name
+
+
+def account_token(name: str = FULL) -> str:
+    """Return the path of one of the account's tokens, which is made if it is missing. Raises WrongToken."""
+    path = token_path(name)
+    try:
+        create_token(path)
+    except OSError as error:
+        raise WrongToken(
+            f"the account's token {path} cannot be created ({os_reason(error)}); set XDG_CONFIG_HOME to a writable "
+            f"folder, or name a token's file ({GUIDE})"
+        ) from None
+    return str(path)
+
+
+def fall_back_to(dump_folder: str) -> None:
+    """Keep the tokens of this process and its children in ``dump_folder`` if the home folder cannot hold them."""
+    try:
+        account_token()
+    except WrongToken:
+        os.environ[FOLDER] = os.path.abspath(Path(dump_folder, f".tokens-{os.getuid()}"))
+
+
+def create_token(path: Path) -> None:
+    """Write a new token that only its owner can read, unless the file exists. Raises OSError.
+
+    Of several processes that do this at once, on any machines, the first one wins.
+    """
+    if not path.exists():
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with suppress(FileExistsError):
+            _publish_new(path)
+    deadline = time.monotonic() + WRITE_S
+    while not path.stat().st_size and time.monotonic() < deadline:
+        time.sleep(0.05)
+
+
+def _publish_new(path: Path) -> None:
+    """Make the file appear whole, if the file system has links. Raises FileExistsError if another process was first."""
+    draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    try:
+        _write_new(draft)
+        try:
+            os.link(draft, path)  # unlike a rename, this never replaces a token that is in use
+        except OSError:
+            _write_new(path)
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def _write_new(path: Path) -> None:
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        file.write(f"{secrets.token_hex(32)}\n")
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def how_to_copy(source: str, token_file: str = "") -> str:
+    """Say how this machine gets the token that ``source`` has. ``token_file`` is the file that the run names, if any."""
+    target = shlex.quote(os.path.abspath(token_file or token_path()))
+    theirs = f"RUN_FOLDER/{Path(token_file).name}" if token_file else f".config/torchtitan-diloco/{FULL}"
+    return f"copy the token from {source} with `scp -p HOST:{theirs} {target}` ({GUIDE})"
+
+
+# JOINED tokens
 
 OPERATOR, READER = "operator", "reader"
 OWNER = "the account"
@@ -174,3 +263,58 @@ def read_private(path: str, setting: str, holds: str = "the tokens") -> str:
         raise UserError(
             Finding(f"{setting}: {path} is not a text file", f"give the file with {holds}")
         ) from None
+
+
+# JOINED run_key
+# The proofs by which the islands at a Lighthouse show that they hold the run's token, without revealing it.
+
+_PEER = "a site of the run"
+
+
+@dataclass(frozen=True, slots=True)
+class RunKey:
+    """The digest of the run's token, and the file that the run names for it, if any."""
+
+    digest: bytes = field(repr=False)
+    token_file: str = ""
+
+    @classmethod
+    def of(cls, transport: TransportConfig) -> Self:
+        """Read the token. Raises WrongToken."""
+        # A token for a hub belongs to one island, so its peers cannot check it.
+        path = "" if transport.traits.uses_hub else transport.token_file
+        try:
+            return cls(TokenFile(path).key, path)
+        except WrongToken:
+            raise
+        except UserError as error:
+            raise WrongToken(f"{error}, or {how_to_copy(_PEER, path)}") from None
+
+    def proof(self, purpose: str, *subject: str | int) -> str:
+        """Return a proof that is of no use for any other purpose or subject."""
+        return proof_of(self.digest, json.dumps([purpose, *subject]).encode())
+
+    @property
+    def tag(self) -> str:
+        """A public name of the token. It tells runs apart, and proves nothing."""
+        return self.proof("tag")[:16]
+
+    def ticket(self, run_id: str, server: Member) -> str:
+        """Return what admits a request to one incarnation's server. Whoever takes over its port later gains nothing by it."""
+        return self.proof("ticket", run_id, server.island, server.incarnation)
+
+    def answer(self, challenge: str, server: Member) -> str:
+        """Return what shows a client that it has reached ``server``, and not a later user of its port."""
+        return self.proof("answer", challenge, server.island, server.incarnation)
+
+    def refusal(self, whose: str) -> WrongToken:
+        """Build the error with which an island leaves, because ``whose`` token differs from its own."""
+        return WrongToken(
+            f"transport.token_file: {whose} at this Lighthouse has another token than this island. If that is your "
+            f"run, {how_to_copy(_PEER, self.token_file)}. Otherwise, start a Lighthouse of your own"
+        )
+
+
+def matches(given: str | None, expected: str) -> bool:
+    """Compare a proof from the network in constant time."""
+    return hmac.compare_digest((given or "").encode(errors="replace"), expected.encode())

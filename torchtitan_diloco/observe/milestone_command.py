@@ -7,27 +7,99 @@ it has come, so that the next hub or job repeats a command that was interrupted.
 import fcntl
 import logging
 import os
+import shlex
+import shutil
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from datetime import datetime
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 
-from torchtitan_diloco.config.schema.milestones import MilestonesConfig
+from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import unwritable
-from torchtitan_diloco.observe.command_environment import login_variables, without_gpus
-from torchtitan_diloco.store.command_progress import Progress, ancestry, progress_in, take_skipped
-from torchtitan_diloco.store.events import MILESTONE_COMMAND
-from torchtitan_diloco.store.folder import ANY_STEP, MilestonesPaths, StepPaths
-from torchtitan_diloco.store.milestones import Milestone, milestones
+from torchtitan_diloco.observe.reading import read_state
+from torchtitan_diloco.observe.summary.folder import load_hub_report, save_hub_report
+from torchtitan_diloco.outer.history.rollback import is_discarded, rollbacks_of
+from torchtitan_diloco.store.commit_marker import complete_checkpoints
+from torchtitan_diloco.store.events import MILESTONE_COMMAND, Trace
+from torchtitan_diloco.store.folder import (
+    ANY_STEP,
+    MILESTONES,
+    HubPaths,
+    MilestonesPaths,
+    RunPaths,
+    StepPaths,
+)
+from torchtitan_diloco.store.milestones import (
+    Milestone,
+    Progress,
+    ancestry,
+    list_milestones,
+    progress_in,
+    take_skipped,
+)
+from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state, read_news, requested_rollbacks
 from torchtitan_diloco.util.files import write_whole
-from torchtitan_diloco.util.process import Child
+from torchtitan_diloco.util.process import Child, CommandResult, program_of, run_command
 from torchtitan_diloco.util.runtime import report_only, start_thread, threading, time
-from torchtitan_diloco.util.user_command import CommandResult, program_of, run_command
 
 logger = logging.getLogger(__name__)
+
+# JOINED command_environment
+# The environment of ``milestones.command``: the user's own, without the variables of the training job.
+
+OF_THE_TRAINER = (
+    "RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "ROLE_NAME", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE",
+    "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_", "TORCHTITAN_DILOCO_",
+)  # fmt: skip
+"""With variables that begin like these, lm-eval or our own commands would take themselves for a part of the island."""
+OF_THE_JOB = (
+    "SLURM", "SRUN_", "PMI_", "PMIX_", "OMPI_", "OMP_NUM_THREADS", "GLOO_SOCKET_IFNAME", "TRITON_CACHE_DIR",
+    "TORCHINDUCTOR_CACHE_DIR", "MIOPEN_USER_DB_PATH", "MIOPEN_CUSTOM_CACHE_DIR", "DILOCO_JOB",
+)  # fmt: skip
+"""A job that the command submits would inherit these, and take the training job's resources for its own."""
+OF_THE_LOGIN = ("SLURM_CONF", "SLURM_JWT", "SLURM_CLUSTERS", "SLURM_ACCOUNT", "SLURM_TIME_FORMAT")
+"""The exceptions from ``OF_THE_JOB``. The job script's ``hand_over`` keeps the same ones."""
+OF_THE_GPUS = ("ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK")
+"""These and ``CUDA_VISIBLE_DEVICES`` stay in a job without a trainer, where they keep the command off other jobs' GPUs."""
+
+_SBATCH = '#!/bin/sh\nunset CUDA_VISIBLE_DEVICES\nPATH={path}\nexec {sbatch} "$@"\n'
+
+
+def login_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that the user's login and setup lines have set, as far as their names tell."""
+    dropped = (*OF_THE_TRAINER, *(OF_THE_JOB if "SLURM_JOB_ID" in variables else ()))
+    return {
+        name: text
+        for name, text in variables.items()
+        if name.startswith(OF_THE_LOGIN) or not name.startswith(dropped)
+    }
+
+
+@contextmanager
+def without_gpus(variables: Mapping[str, str]) -> Iterator[dict[str, str]]:
+    """Yield an environment that hides this node's GPUs from a command, but not theirs from the jobs that it submits.
+
+    sbatch passes its environment on, so a wrapper in front of it removes the variable again. Raises OSError.
+    """
+    hidden = {name: text for name, text in variables.items() if name not in OF_THE_GPUS}
+    hidden["CUDA_VISIBLE_DEVICES"] = ""
+    path = variables.get("PATH", os.defpath)
+    if (sbatch := shutil.which("sbatch", path=path)) is None:
+        yield hidden
+        return
+    with TemporaryDirectory(prefix="diloco-command-", ignore_cleanup_errors=True) as folder:
+        wrapper = Path(folder, "sbatch")
+        wrapper.write_bytes(os.fsencode(_SBATCH.format(path=shlex.quote(path), sbatch=shlex.quote(sbatch))))
+        wrapper.chmod(0o700)
+        yield hidden | {"PATH": f"{folder}{os.pathsep}{path}"}
+
+
+# JOINED milestone_command
 
 SETTING = "milestones.command"
 ALERT = MILESTONE_COMMAND
@@ -63,7 +135,7 @@ class Publisher:
 
     def usable(self) -> list[Milestone]:
         """List the milestones of the run's history, in the order in which they were written."""
-        return sorted(milestones(self.folder), key=lambda one: one.time)
+        return sorted(list_milestones(self.folder), key=lambda one: one.time)
 
     def report(self, alert: str) -> None:
         """Raise the alert, or end it with ""."""
@@ -132,7 +204,9 @@ class MilestoneCommand:
         self._thread.join(POLL_S)  # it records that a milestone of the last moment is still new
         with suppress(OSError):
             if self._publisher.lacks_final_model():  # so that no job is submitted for the milestones here
-                self._progress.done = max([self._progress.done, *(m.time for m in milestones(self._folder))])
+                self._progress.done = max(
+                    [self._progress.done, *(m.time for m in list_milestones(self._folder))]
+                )
                 self._save()
             steps = ", ".join(str(one.step) for one in self._publisher.waiting(self._progress))
             left = steps and (
@@ -304,3 +378,101 @@ def _locked(file: Path) -> Iterator[bool]:
         except OSError as error:
             is_ours = not isinstance(error, BlockingIOError)
         yield is_ours
+
+
+# JOINED publishers
+# Where the hub and an island keep the milestones for ``milestones.command``, and where its alert goes.
+
+HANDS_OVER = "TORCHTITAN_DILOCO_HANDS_OVER"
+"""Set by a job script that submits a small job for the commands that remain at the run's end."""
+
+
+def runs_at_island(config: RunConfig) -> bool:
+    """Return whether the island of this configuration runs the command."""
+    is_chosen = config.milestones.island == config.island.id
+    return bool(config.milestones.command) and is_chosen and not config.hub_holds_model
+
+
+class HubPublisher(Publisher):
+    """The hub with the folder ``root``. While it runs, it reads the alert from ``command.json`` itself."""
+
+    def __init__(self, root: Path, is_stopping: Callable[[], object] = lambda: False) -> None:
+        super().__init__(HubPaths(root).milestones, is_stopping)
+        self._root = root
+
+    def report(self, alert: str) -> None:
+        """Correct the last report of a hub that has stopped."""
+        if (stored := load_hub_report(self._root)) is None or stored.running:
+            return
+        stored.alerts.pop(ALERT, None)
+        stored.alerts |= {ALERT: f"the hub: {alert}"} if alert else {}
+        with suppress(OSError):
+            save_hub_report(self._root, stored)
+
+
+class IslandPublisher(Publisher):
+    """The island with the folder ``island``. Create it before the trainer saves a checkpoint."""
+
+    def __init__(
+        self,
+        config: RunConfig,
+        island: Path,
+        is_stopping: Callable[[], object] = lambda: False,
+        *,
+        hides_gpus: bool = False,
+    ) -> None:
+        self._checkpoints = island / config.checkpoint.folder
+        super().__init__(self._checkpoints / MILESTONES, is_stopping)
+        self.hides_gpus = hides_gpus
+        self._island = island
+        self._id = config.island.id
+        self._resumed = self._latest_save()
+
+    def knows_history(self) -> bool:
+        """Wait for this job's first checkpoint, since another site may have rolled back or overtaken the run."""
+        return self._latest_save() != self._resumed
+
+    def lacks_final_model(self) -> bool:
+        if read_news(self._island).has_missed_end:
+            return True
+        # An island that has only found the run finished gives a reason. So does one that has saved only its final model.
+        state = read_state(self._island)
+        if state is None or state.state != "done" or not state.reason:
+            return False
+        newest = next((marker for _, marker in complete_checkpoints(self._checkpoints)), None)
+        return newest is None or newest.is_resumable
+
+    def usable(self) -> list[Milestone]:
+        newest = newest_state(self._checkpoints)
+        known = KnownHistory.of(self._island, newest)
+        rollbacks = [*requested_rollbacks(RunPaths.of_island(self._island).path), *rollbacks_of(newest or {})]
+        return [
+            one
+            for one in super().usable()
+            if not (one.outer and (known.has_lost(one.outer) or is_discarded(one.outer, rollbacks, one.step)))
+        ]
+
+    def describe_lack(self) -> str:
+        """Say what the user has to do if this island ``lacks_final_model``."""
+        text = (
+            f"{SETTING} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
+            "a site that has it"
+        )
+        rollbacks = requested_rollbacks(RunPaths.of_island(self._island).path)
+        begun = (progress_in(self.folder) or Progress()).begun
+        steps = [str(step) for step, state in begun.items() if state and is_discarded(state, rollbacks, step)]
+        if steps:
+            text += f". It has run here for step {', '.join(steps)}, which a rollback has discarded; remove those results"
+        return text
+
+    def report(self, alert: str) -> None:
+        if (state := read_state(self._island)) is None:
+            return
+        if self.lacks_final_model():
+            alert = "; ".join(filter(None, [self.describe_lack(), alert]))
+        with suppress(OSError), closing(Trace(self._island, self._id, state.incarnation)) as trace:
+            trace.step = state.step
+            trace.alert(ALERT, alert)
+
+    def _latest_save(self) -> tuple[int, int] | None:
+        return next(((one.number, one.step) for _, one in complete_checkpoints(self._checkpoints)), None)

@@ -4,15 +4,19 @@ import json
 import logging
 import os
 import uuid
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from torchtitan_diloco.store.folder import IslandPaths, island_name
-from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.files import Lines, write_whole
 
 logger = logging.getLogger(__name__)
+
+# JOINED wandb_run
 
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 SELECTORS = ("WANDB_RESUME_FROM", "WANDB_FORK_FROM")
@@ -110,3 +114,56 @@ def exported(variables: Mapping[str, str]) -> Iterator[None]:
         for name in variables:
             os.environ.pop(name, None)
         os.environ.update(before)
+
+
+# JOINED metric_history
+# A local copy of the metrics sent to W&B, from which a new W&B run gets the steps that survive a rollback.
+
+POINTS = 2000
+"""Limit on the points that are copied per curve, because the island waits meanwhile."""
+
+Steps = dict[int, dict[str, Any]]
+"""Step -> metrics, in ascending order."""
+
+
+class MetricHistory:
+    """One JSON line per call of the logger."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._file: Lines | None = None
+
+    def add(self, metrics: Mapping[str, Any], step: int) -> None:
+        numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
+        with suppress(OSError):  # the disk may be full; the copy then has a gap
+            self._file = self._file or Lines(self._path)
+            self._file.write(json.dumps([step, numbers]) + "\n")
+
+    def read(self) -> Steps:
+        """Return the latest values of each step. Damaged lines are left out."""
+        steps: Steps = {}
+        with suppress(OSError), self._path.open("rb") as file:
+            for line in file:
+                with suppress(ValueError, TypeError):
+                    step, metrics = json.loads(line)
+                    steps[int(step)] = steps.get(step, {}) | metrics
+        return dict(sorted(steps.items()))
+
+    def replace(self, steps: Steps) -> None:
+        self.close()
+        with suppress(OSError):
+            write_whole(self._path, (json.dumps(item).encode() + b"\n" for item in steps.items()))
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+        self._file = None
+
+
+def thinned(steps: Steps) -> Steps:
+    """Keep the last step and at most ``POINTS`` of each set of metrics, so that rare ones like validations stay whole."""
+    groups = defaultdict(list)
+    for step, metrics in steps.items():
+        groups[frozenset(metrics)].append(step)
+    kept = (step for group in groups.values() for step in group[:: len(group) // -POINTS])
+    return {step: steps[step] for step in sorted(kept)}

@@ -7,10 +7,10 @@ from msgspec import Meta
 
 from torchtitan_diloco.outer.history import rollback
 from torchtitan_diloco.outer.history.amendments import Amendment, in_order
-from torchtitan_diloco.outer.history.origin import origin_of, takeovers_of
-from torchtitan_diloco.outer.moments import MOMENTS
+from torchtitan_diloco.outer.history.lineage import origin_of, takeovers_of
 from torchtitan_diloco.outer.optim.registry import is_state_name
 from torchtitan_diloco.outer.samples.leases import Leases
+from torchtitan_diloco.outer.slots import MOMENTS
 from torchtitan_diloco.util.schema import Natural, convert
 
 FORMAT = 3

@@ -5,9 +5,13 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from torchtitan_diloco.outer.history.amendments import Changes
 from torchtitan_diloco.outer.outliers import describe_outliers
 from torchtitan_diloco.outer.samples.leases import Request
+
+# JOINED outcome
 
 
 class Failure(Enum):
@@ -84,3 +88,26 @@ class SlotResult:
     def advanced(self) -> dict[str, int]:
         """Stream positions after a committed slot, including skipped samples."""
         return {name: end for positions in self.positions.values() for name, end in positions.items()}
+
+
+# JOINED receipts
+# The hub's record of what became of an island's latest deltas. It outlasts restarts of both.
+
+
+class Receipt(Struct, frozen=True, omit_defaults=True):
+    """``slot`` consumed the delta that was sent under ``number``, and merged it with ``discount`` or dropped it."""
+
+    number: int
+    slot: int
+    merged: bool
+    discount: float = 1.0
+
+
+class Receipts(Struct, frozen=True):
+    """An island's latest receipts. The hub knows nothing about slots before ``since``, as after losing its folder."""
+
+    since: int
+    entries: tuple[Receipt, ...] = ()
+
+    def find(self, number: int) -> Receipt | None:
+        return next((receipt for receipt in self.entries if receipt.number == number), None)

@@ -9,12 +9,17 @@ as an entry point: group ``torchtitan_diloco.`` + the setting, name = the regist
 
 import sys
 import traceback
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from dataclasses import fields, is_dataclass
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
-from typing import Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
+
+import msgspec
 
 from torchtitan_diloco.errors import UserError
+
+# JOINED registry
 
 METHOD, TRANSPORT, WIRE = "semi_sync.method", "transport.kind", "semi_sync.codec.wire"
 OUTER, MERGE = "semi_sync.outer.name", "semi_sync.merge.method"
@@ -160,3 +165,33 @@ def _declared(setting: str) -> set[str]:
 
 def _group(setting: str) -> str:
     return f"torchtitan_diloco.{setting}"
+
+
+# JOINED plugin_options
+# A plug-in's own settings. It declares them as a dataclass, and users write them in an ``options`` table.
+
+TABLES = {"semi_sync.outer.options": OUTER, "transport.options": TRANSPORT}
+"""Table of options -> the setting that names its plug-in."""
+
+
+def is_option(key: str) -> bool:
+    """Whether a dotted key lies in one of the ``TABLES``."""
+    return key.rpartition(".")[0] in TABLES
+
+
+def options_in(settings: Mapping[str, Any], table: str) -> dict[str, Any]:
+    """Select the options of one table from dotted keys, by their own names."""
+    return {key.rpartition(".")[2]: v for key, v in settings.items() if key.rpartition(".")[0] == table}
+
+
+def require_dataclass(options: type | None) -> None:
+    if options is not None and not (is_dataclass(options) and isinstance(options, type)):
+        raise TypeError(f"options must be a class with the decorator @dataclass, got {options!r}")
+
+
+def build_options(options: type | None, values: Mapping[str, Any]) -> Any:
+    """Return an instance of a plug-in's dataclass, or None if it has none. Raises ValueError."""
+    known = {field.name for field in fields(options)} if options else set()
+    if unknown := sorted(values.keys() - known):
+        raise ValueError(f"there is no option {unknown[0]}; install one version of the plug-in everywhere")
+    return msgspec.convert(values, options) if options else None

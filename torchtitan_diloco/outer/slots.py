@@ -1,10 +1,13 @@
 """The common sequence of slots: which fragment slot k exchanges, and after which inner step it is due."""
 
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.history.amendments import SYNC_EVERY, Amendment, history
+
+# JOINED slots
 
 ENDLESS = 1 << 40
 """The steps of a run whose token budget is not spent yet."""
@@ -153,3 +156,88 @@ class SlotClock:
         begin, end = self._due(slot - 1, *here), self._due(slot, *here)
         first, last = self._due(slot - 1, *there), self._due(slot, *there)
         return first + (step - begin) * (last - first) // (end - begin)
+
+
+# JOINED moments
+# The schedule on which slots carry the inner optimizer's moments (DES-LOC, arXiv 2505.22549).
+#
+# Outside the inner optimizer, moments are bias-corrected, and the second moment is represented by its square root.
+
+EXP_AVG, EXP_AVG_SQ = MOMENTS = ("exp_avg", "exp_avg_sq")
+
+
+@dataclass(frozen=True, slots=True)
+class MomentSchedule:
+    """Selects the moments of each slot.
+
+    Attributes:
+        periods: Rounds between two averages, for each moment that is averaged.
+        fisher: For each fragment, whether a merge rule needs the second moment in every slot.
+        hub_clock: Whether the hub schedules the slots. It may then skip slots, and merge a delta in a later one than its
+            sender expected. So periods count a fragment's versions (see ``due``), and each payload and result names the
+            moments that were ``chosen`` for it.
+    """
+
+    periods: Mapping[str, int] = field(default_factory=dict)
+    fisher: tuple[bool, ...] = (False,)
+    hub_clock: bool = False
+
+    def due(self, rounds: int) -> tuple[str, ...]:
+        """Return the moments to average in a fragment's round, counted from 1."""
+        return tuple(name for name, period in self.periods.items() if rounds % period == 0)
+
+    def averaged(self, slot: int, chosen: Collection[str] = ()) -> tuple[str, ...]:
+        """Return the moments in the slot's result."""
+        if self.hub_clock:
+            return tuple(name for name in self.periods if name in chosen)
+        return self.due(slot // len(self.fisher) + 1)
+
+    def sent(self, fragment: int, slot: int, chosen: Collection[str] = ()) -> tuple[str, ...]:
+        """Return the moments in an island's payload."""
+        averaged = self.averaged(slot, chosen)
+        return (*averaged, EXP_AVG_SQ) if self.fisher[fragment] and EXP_AVG_SQ not in averaged else averaged
+
+
+def new_averages(old: Mapping[str, object], new: Mapping[str, object]) -> tuple[str, ...]:
+    """Return the moments that were replaced between two ``FragmentState.extra`` of a fragment."""
+    return tuple(name for name in MOMENTS if name in new and new[name] is not old.get(name))
+
+
+# JOINED pace
+# What islands tell each other to keep pace (``semi_sync.keep_pace``).
+
+SETTING = "semi_sync.keep_pace"
+SLOWER = 1.03
+"""An island skips steps only if its steps take this many times as long as the fastest's. Less may be noise."""
+LATE_STEPS = 0.25
+"""A step still fits before a slot if it ends this many of the fastest island's steps late."""
+IDLE_STRIDES = 32
+"""An island whose step outlasts a sync interval idles for up to this many step times between two steps."""
+
+
+class Pace(NamedTuple):
+    """An island's seconds per inner step, without waits, and its run progress. The least is the fastest."""
+
+    step_s: float
+    step: int
+
+
+def stride(step_s: float, fastest_s: float) -> float:
+    """Return the steps by which the run advances during one step of an island."""
+    return step_s / fastest_s if step_s > SLOWER * fastest_s else 1.0
+
+
+# JOINED stretch
+# The limits within which a hub lengthens the sync interval for slow links. The hub and `plan` share them.
+
+MAX_STRETCH = 4.0
+"""The default of ``hub.max_stretch``."""
+LONGEST_GAP = 2.5
+"""Sync intervals between two slots. After three without a merge, islands reconnect and `no_merge` is raised."""
+GAIN = 2
+"""An island that is behind gains on the hub if it downloads this many bytes for each byte of new results."""
+
+
+def longest_gap(max_stretch: float, share: float) -> float:
+    """Return the most sync intervals from one slot to the next, whose fragment has ``share`` of the parameters."""
+    return min(max_stretch * share, LONGEST_GAP)

@@ -3,12 +3,72 @@
 ``amendments.differing_values`` makes the comparison. A key that does not apply to a run is absent.
 """
 
+import hashlib
 from collections.abc import Mapping
-from typing import Any
+from enum import IntEnum
+from statistics import median
+from typing import Any, TypedDict
 
-from torchtitan_diloco.outer import model_outputs
+import msgspec
+
 from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS
-from torchtitan_diloco.outer.samples import first_sequence
+from torchtitan_diloco.outer.samples import assignment
+
+# JOINED model_outputs
+# What a model of the user's computes from fixed weights and tokens. Islands compare it, since their code may differ.
+
+SETTING = "model.outputs"
+
+NOISE_FACTOR = 4.0
+"""Two islands may differ by this multiple of what bfloat16 changes on either of them."""
+MIN_TOLERANCE = 0.01
+"""In nats. Kernels may differ by that much even where bfloat16 changes nothing."""
+
+
+class ModelOutputs(TypedDict):
+    """The result of ``titan.model.outputs.measure``."""
+
+    inputs: str
+    """A digest of all that determines the weights and the tokens. Outputs of other inputs are not compared."""
+    losses: list[float]
+    """Each token's cross-entropy, in nats."""
+    noise: float
+    """The `distance` between two passes of this island, with another precision and other random numbers."""
+
+
+def distance(one: list[float], other: list[float]) -> float:
+    """Return the median difference. A mean would count the few tokens that rounding sends to another expert."""
+    return median(abs(a - b) for a, b in zip(one, other, strict=True))
+
+
+def tolerance(one: ModelOutputs, other: ModelOutputs) -> float:
+    return max(MIN_TOLERANCE, NOISE_FACTOR * one["noise"], NOISE_FACTOR * other["noise"])
+
+
+def are_comparable(one: ModelOutputs | None, other: ModelOutputs | None) -> bool:
+    """Return whether both outputs are known, and belong to the same weights and tokens."""
+    if not (one and other):
+        return False
+    return one["inputs"] == other["inputs"] and len(one["losses"]) == len(other["losses"]) > 0
+
+
+def is_other_function(one: ModelOutputs | None, other: ModelOutputs | None) -> bool:
+    """Return whether two islands' outputs differ by more than rounding explains. Unknown outputs are no difference."""
+    if not (one and other and are_comparable(one, other)):
+        return False
+    return distance(one["losses"], other["losses"]) > tolerance(one, other)
+
+
+def describe_other_function(mine: ModelOutputs, theirs: ModelOutputs, there: str) -> str:
+    difference = distance(mine["losses"], theirs["losses"])
+    return (
+        f"{SETTING}: the model's code computes something else here than {there} (with the same weights, a token's "
+        f"loss differs by {difference:.3g}, and rounding explains {tolerance(mine, theirs):.3g}; install the same "
+        "version of the code of job.base at all sites, see docs/reference/own-code.md#islands-with-different-code)"
+    )
+
+
+# JOINED spec
 
 MANIFEST = "data.manifest"
 """The digests of the sources."""
@@ -40,9 +100,83 @@ def describe_differences(values: Mapping[str, tuple[Any, Any]], there: str = "th
 
 
 def _describe(key: str, mine: Any, theirs: Any, there: str) -> str:
-    if key == first_sequence.SETTING:
-        return first_sequence.describe_same_data(mine, theirs)
-    if key == model_outputs.SETTING:
-        return model_outputs.describe_other_function(mine, theirs, there)
+    if key == assignment.SETTING:
+        return assignment.describe_same_data(mine, theirs)
+    if key == SETTING:
+        return describe_other_function(mine, theirs, there)
     hint = f" ({_HINTS[key]})" if key in _HINTS else ""
     return f"{key}: {mine!r} here, {theirs!r} {there}{hint}"
+
+
+# JOINED identity
+# A model's identity among the settings that islands compare.
+#
+# The identity is what the weights mean: the resolved architecture and the tokenizer, as names with JSON values.
+
+Identity = Mapping[str, Any]
+
+IDENTITY = "model.identity"
+
+CHAT_ENCODING = "training.chat_encoding"
+"""Compared between islands that both read conversations."""
+
+HELD_OUT_FROM = "data.held_out_from"
+"""Compared in a run that holds out samples of its sources."""
+
+
+def as_settings(identity: Identity) -> dict[str, Identity]:
+    return {IDENTITY: dict(identity)} if identity else {}
+
+
+def identity_in(settings: Mapping[str, Any]) -> Identity:
+    """Return the identity among an island's or a run's settings; empty if they have none."""
+    return settings.get(IDENTITY) or {}
+
+
+def changed(one: Identity, other: Identity) -> list[str]:
+    """List the names whose values differ. A name that only one side knows is no difference."""
+    return sorted(name for name in one.keys() & other.keys() if one[name] != other[name])
+
+
+# JOINED defaults
+# The defaults that a run began with, as islands and hubs pass them on.
+
+
+class Source(IntEnum):
+    """Where an island has its defaults from. A higher source takes precedence."""
+
+    RELEASE = 0
+    """The installed release, because nothing at the island's site shows that the run has begun."""
+    ORIGIN = 1
+    """In part the checkpoint that the run branches from."""
+    RUN = 2
+    """The run itself, which has begun."""
+
+
+class RunDefaults(msgspec.Struct, frozen=True):
+    """The value that each kept key has if the file does not set it. Islands never compare these.
+
+    Attributes:
+        values: Dotted key -> JSON value. Empty if the trainer was not configured from a TOML file.
+    """
+
+    values: dict[str, Any] = msgspec.field(default_factory=dict)
+    source: Source = Source.RELEASE
+
+    def as_begun(self) -> "RunDefaults":
+        """Return these defaults as those of a run that has begun with them."""
+        return RunDefaults(self.values, Source.RUN)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return JSON data. TorchTitan calls this to print or save the trainer's configuration."""
+        return {"values": self.values, "source": self.source.name}
+
+    def abridged(self) -> "RunDefaults":
+        """Return a short form for frequent messages, on which ``yields_to`` gives the same results."""
+        digest = hashlib.sha256(msgspec.json.encode(self.values, order="sorted")).hexdigest()[:16]
+        return RunDefaults({"digest": digest} if self.values else {}, self.source)
+
+    def yields_to(self, other: "RunDefaults") -> bool:
+        """Return whether an island must read its file again with the ``other`` defaults, before it joins."""
+        are_known = bool(self.values and other.values)
+        return are_known and self.source < other.source and self.values != other.values

@@ -12,6 +12,7 @@ import torch
 
 from torchtitan_diloco.outer.budget import AgreedBudget, ending, highest_budget, is_spent, merged_tokens
 from torchtitan_diloco.outer.buffers import is_averaged, split_at
+from torchtitan_diloco.outer.delta import StepNorms
 from torchtitan_diloco.outer.description import (
     FORMAT,
     FragmentDescription,
@@ -28,37 +29,32 @@ from torchtitan_diloco.outer.history import rollback
 from torchtitan_diloco.outer.history.amendments import Amendment, Changes, adopt, in_order
 from torchtitan_diloco.outer.history.lineage import (
     Head,
-    extend,
-    has_more,
-    have_diverged,
-    require_one_beginning,
-    takes_precedence,
-    turn_of,
-)
-from torchtitan_diloco.outer.history.origin import (
     Origin,
     Takeover,
     describe_origin,
+    extend,
+    has_more,
+    have_diverged,
     origin_of,
+    require_one_beginning,
     takeovers_of,
+    takes_precedence,
+    turn_of,
     weights_digest,
     with_origin_of,
 )
 from torchtitan_diloco.outer.history.rollback import Rollback, combined_lineage, generation_of, rollbacks_of
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.threads import Turns, spread
-from torchtitan_diloco.outer.merge.consensus import ConsensusSums
+from torchtitan_diloco.outer.kernels.tiles import Turns, spread
+from torchtitan_diloco.outer.merge.linear import ConsensusSums
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.moments import MOMENTS
-from torchtitan_diloco.outer.norms import StepNorms
-from torchtitan_diloco.outer.offload import offload
-from torchtitan_diloco.outer.optim.average import Average
-from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.optim.base import Average, OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
 from torchtitan_diloco.outer.registry import PluginError
 from torchtitan_diloco.outer.samples.assignment import Holds, split
 from torchtitan_diloco.outer.samples.leases import Leases, Request
-from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.slots import MOMENTS, SlotClock
+from torchtitan_diloco.outer.tensor_files import offload
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +191,7 @@ class OuterState:
         clock: The run's slot clock, which dates the end of a run with a token budget.
         rollbacks: The run's rollbacks, oldest first.
         leases: With elastic data, the table as of that slot. ``positions`` then lacks the sources in the table.
-        origin, takeovers: See ``outer.history.origin``.
+        origin, takeovers: See ``outer.history.lineage``.
     """
 
     fragments: Sequence[Fragment]

@@ -13,17 +13,17 @@ from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Lockstep
 from torchtitan_diloco.exchange.gossip.mailbox import MakeMailbox
-from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
+from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload
 from torchtitan_diloco.exchange.transport import Transport
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.history.amendments import Amendment
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.registry import METHOD, Registry
+from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.semi_sync.data.assignment import SampleFeed
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 from torchtitan_diloco.store.events import Trace

@@ -16,8 +16,8 @@ from torchtitan_diloco.net.outer_factory import build_codec, build_merger
 from torchtitan_diloco.outer.codec import ErrorFeedback, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.flat_view import Values, whole
 from torchtitan_diloco.outer.kernels.jit import want_outer_step, warm_up
+from torchtitan_diloco.outer.kernels.tiles import Values, whole
 
 
 def compile_kernels(sizes: Sequence[int]) -> None:
@@ -35,7 +35,7 @@ class Compressor:
     """The gateway's encoder. The data path encodes, the training thread finalizes, and the exchange thread uses ``merge``.
 
     Error feedback keeps one float32 residual per fragment, plus one for the slices that the island owns (see
-    ``outer.merge.slices``). An encoded delta lives until its slot ends. Encoding only proposes a new residual, and
+    ``outer.merge.merger``). An encoded delta lives until its slot ends. Encoding only proposes a new residual, and
     ``settle`` adopts it, so a delta that is not merged leaves the residual as it was.
     """
 

@@ -8,9 +8,15 @@ from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.outer.budget import is_automatic
-from torchtitan_diloco.outer.history.amendment_requests import changes_of, describe
 from torchtitan_diloco.outer.history.amendments import LR_SCALE, WEIGHTS, Amendment, Changes, history
-from torchtitan_diloco.outer.history.in_effect import repairs, requests_of, settings_in_effect, still_wanted
+from torchtitan_diloco.outer.history.in_effect import (
+    changes_of,
+    describe,
+    repairs,
+    requests_of,
+    settings_in_effect,
+    still_wanted,
+)
 from torchtitan_diloco.outer.history.rollback import Rollback, is_undone
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.store.amendment_requests import (

@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import save_file
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.routing import Shards
+from torchtitan_diloco.island.sharding import Shards
 from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.observe.figures import Cause
 from torchtitan_diloco.outer.budget import Budget, merged_tokens
@@ -26,16 +26,15 @@ from torchtitan_diloco.semi_sync.data.budget import BudgetTracker, MergedTokens
 from torchtitan_diloco.semi_sync.data.counted_data import CountedData
 from torchtitan_diloco.semi_sync.data.leased import DUPLICATE, LeasedData
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
-from torchtitan_diloco.semi_sync.entry.healing import CatchUp
+from torchtitan_diloco.semi_sync.entry.plan import CatchUp
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.gateways.build import build_gateways
 from torchtitan_diloco.semi_sync.guard.loss import LossGuard
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import partition
-from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.pending import PendingSync, SentSnapshots
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
-from torchtitan_diloco.semi_sync.sent_snapshots import SentSnapshots
 from torchtitan_diloco.semi_sync.session import Session
 from torchtitan_diloco.store.amendment_requests import asked
 

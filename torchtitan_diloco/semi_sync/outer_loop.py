@@ -10,23 +10,122 @@ what the island knows, and three modules work on that state:
 
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 
-from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.history.rollback import Rollback
+from torchtitan_diloco.island.resume_rules import LoopLayout
+from torchtitan_diloco.outer import buffers
+from torchtitan_diloco.outer.description import agreed_in
+from torchtitan_diloco.outer.fragments import Fragment, averaged_names, fingerprint
+from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, rollbacks_of
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync.base import SemiSync
-from torchtitan_diloco.semi_sync.data.budget import tokens_before
+from torchtitan_diloco.semi_sync.base import SemiSync, Setup
+from torchtitan_diloco.semi_sync.data.budget import MergedTokens, tokens_before
+from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.entry.ranks import Entry
 from torchtitan_diloco.semi_sync.guard.corrections import Corrections
-from torchtitan_diloco.semi_sync.loop_checkpoint import describe_loop, restore_loop
 from torchtitan_diloco.semi_sync.loop_state import LoopState
+from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.session import Session
+
+# JOINED loop_checkpoint
+# Describe an outer loop for a checkpoint, and restore it. No function is a collective.
+#
+# A description has the outer state under "outer", and what only this island knows under "own". TorchTitan's part of the
+# checkpoint has the weights, the inner optimizer and the data loader.
+
+
+def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+    """Return the description and the flat tensors. Gateway only; a background thread calls this to store a fork."""
+    sent, snapshots = loop.snapshots.state(loop.flights, loop.token_account.joins)
+    scales = loop.rejected_scale, loop.corrected_scale
+    own = {
+        "steps": loop.counters.steps,
+        "tokens": loop.counters.tokens,
+        "layout": fingerprint(loop.fragments),
+        **({buffers.MARK: True} if averaged_names(loop.fragments) else {}),
+        "sync_every": _sync_intervals(loop),
+        "founders": loop.data.founders,
+        # An open slot needs no entry: its progress is still in the weights and the counters.
+        "landed": [(f.slot, f.fragment, f.apply_at) for f in loop.flights if f.landed],
+        **sent,
+        "recipients": session.recipients,
+        "account": loop.token_account.state(),
+        **({"merged": loop.budget.merged} if loop.budget else {}),
+        "guard": session.guard.state() | loop.loss_guard.state(),
+        **loop.rewarm.state(),
+        **({"lr_scales": scales} if any(scales) else {}),
+        **loop.data.state(),
+    }
+    tensors = session.state.tensors() | session.wire.residuals() | snapshots
+    return {"outer": session.state.describe(), "own": own}, tensors
+
+
+def restore_loop(
+    loop: LoopState,
+    gateway: EntryGateway | None,
+    description: dict[str, Any],
+    tensors: dict[str, torch.Tensor],
+) -> None:
+    """Load the result of ``describe_loop`` on every rank. Raises ValueError if it does not fit the settings."""
+    own = description["own"]
+    outer = description["outer"]
+    LoopLayout(
+        fragments=len(loop.fragments),
+        fingerprint=fingerprint(loop.fragments),
+        intervals=_sync_intervals(loop),
+        is_leased=loop.data.is_leased,
+        has_budget=loop.budget is not None,
+    ).require_fit(description)
+    rule = buffers.AVERAGE if averaged_names(loop.fragments) else buffers.OUTER_STEP
+    if (stored := buffers.rule_of(description)) and stored != rule:
+        raise ValueError(f'its run has {buffers.SETTING} = "{stored}"; set that, or start a branch')
+    _restore_own(loop, own, outer, tensors)
+    if gateway:
+        placeholders = [torch.empty(0, dtype=torch.float32) for _ in loop.fragments]
+        gateway.session.restore(gateway.initial_state(placeholders), description, tensors)
+    # Slots that were open at the save are sent again.
+    loop.next_slot = int(outer["slot"])
+    loop.rollbacks = rollbacks_of(outer)
+    agreed = agreed_in(outer)
+    loop.live_config.restore(agreed)
+    loop.live_config.generation = generation_of(outer)
+    loop.follow_run(agreed, MergedTokens(*own["merged"]) if "merged" in own else None)
+
+
+def _restore_own(
+    loop: LoopState, own: Mapping[str, Any], outer: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]
+) -> None:
+    loop.counters.restore(own["steps"], own["tokens"])
+    loop.flights = [
+        PendingSync(slot, index, apply_at, landed=True) for slot, index, apply_at in own.get("landed", ())
+    ]
+    loop.snapshots.restore(own, tensors, loop.flights)
+    loop.data.restore(own)
+    loop.loss_guard.restore(own.get("guard") or {})
+    loop.rewarm.restore(own)
+    loop.rejected_scale, loop.corrected_scale = own.get("lr_scales", (0.0, 0.0))
+    held = list(loop.counters.tokens)
+    for flight in loop.flights:  # the account has their deltas as merged
+        held[flight.fragment] -= flight.sent.tokens if flight.sent else 0
+    loop.token_account.restore(own.get("account"), held, generation_of(outer))
+    # Older checkpoints lack "founders"; with permanent shards, it equals the number of members with unknown shards.
+    unknown = list(outer["members"].values()).count(None)
+    loop.data.compare_founders(own.get("founders", unknown))
+
+
+def _sync_intervals(loop: LoopState) -> tuple[int, int]:
+    """Return the island's sync interval and the run's."""
+    return loop.setup.sync_every or loop.clock.sync_every, loop.clock.sync_every
+
+
+# JOINED outer_loop
 
 
 class OuterLoop(SemiSync):
@@ -153,3 +252,36 @@ class OuterLoop(SemiSync):
         if reason == "done" and not self._left:
             loop.storage.wait_for_rank_zero()
         self._left = True
+
+
+# JOINED global_model
+# Temporarily load a method's global parameters into the island's model.
+
+
+@contextmanager
+def global_model(method: SemiSync, setup: Setup, reach: float = 0.0) -> Iterator[None]:
+    """Hold the global parameters inside the context, and restore the local ones exactly on exit. Call on all ranks.
+
+    Each rank keeps its own shards in host memory meanwhile, so neither the GPUs nor the gateway hold a second model.
+    With ``reach``, the parameters move that many times the way from the global to the local ones.
+    """
+    assert setup.replica is not None
+    fragments = method.global_parameters()
+    setup.replica.reshard()
+    shards = setup.replica.tensors(moments=False) if fragments else []
+    saved = [shard.to("cpu", copy=True) for shard in shards]
+    load = method.loop.data_path.load if isinstance(method, OuterLoop) else setup.parameters.scatter
+    try:
+        with setup.replica.masters.left_alone():
+            for fragment, values in fragments:
+                load(fragment, values)
+        for shard, local in zip(shards, saved, strict=True):
+            if reach and shard.is_floating_point():
+                shard.lerp_(local.to(shard.device), reach)
+        # Wait for the scatter here, since model collectives have a short timeout.
+        setup.group.any(flag=False)
+        yield
+    finally:
+        setup.replica.reshard()
+        for shard, local in zip(shards, saved, strict=True):
+            shard.copy_(local)

@@ -1,19 +1,25 @@
 """Pending syncs and their trace events."""
 
 import logging
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.island.data_path import completed
-from torchtitan_diloco.island.routing import Shards
+from torchtitan_diloco.island.data_path import DataPath, completed, gathered
+from torchtitan_diloco.island.sharding import Shards
+from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.state import FragmentState
+from torchtitan_diloco.semi_sync.counters import WorkCounters
 from torchtitan_diloco.store.events import Trace
 
 logger = logging.getLogger(__name__)
+
+# JOINED pending
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,3 +125,114 @@ def trace_round(
         logger.info("slot %d has nothing to merge: %s", outcome.slot, outcome.reason)
     elif not committed:
         logger.warning("slot %d %s: %s", outcome.slot, outcome.status, outcome.reason)
+
+
+# JOINED sent_snapshots
+# Keep each fragment as it was sent, so that ``semi_sync.apply = "rebase"`` can tell the later steps from the delta's.
+
+KEY = "sent"
+"""The snapshots' entry in a checkpoint's description, and the prefix of their tensors."""
+
+
+class SentSnapshots:
+    """Maintains ``PendingSync.sent``, of which each rank holds its own shards.
+
+    All ranks make each call together, on their training threads.
+
+    Only a stop gathers snapshots for the checkpoint. A periodic checkpoint needs none for an open slot: after a crash, the
+    fragment either is sent again with all of its progress, or restarts from the anchor that the slot has committed.
+
+    Attributes:
+        withdrawn: Syncs that a stop has withdrawn. If the hub was unreachable, it may have merged them all the same.
+    """
+
+    def __init__(self, fragments: Sequence[Fragment], path: DataPath, counters: WorkCounters) -> None:
+        self._fragments = fragments
+        self._path = path
+        self._counters = counters
+        self._joins = 0  # of the token account, when the restored checkpoint was saved
+        self.withdrawn: list[PendingSync] = []
+
+    def take(self, flight: PendingSync) -> Shards:
+        """Mark the fragment's present state as the beginning of the progress that its result keeps. Return the values."""
+        index = flight.fragment
+        values = self._path.parameters.stage_for_rebase(self._fragments[index])
+        flight.sent = OverdueSnapshot(values, self._counters.steps[index], self._counters.tokens[index])
+        flight.stored = None
+        self._forget_withdrawn([index])
+        return values
+
+    def restart(self, flights: Iterable[PendingSync], indices: Collection[int]) -> None:
+        """Take new snapshots of the fragments that have just been reset to their anchors."""
+        self._forget_withdrawn(indices)
+        for flight in flights:
+            if flight.sent and flight.fragment in indices:
+                self.take(flight)
+                if flight.landed:  # every checkpoint has to hold its snapshot
+                    self._store(flight)
+
+    def withdraw(self, flight: PendingSync) -> None:
+        """Keep the snapshot of a sync whose outcome the next job will learn."""
+        if flight.sent:
+            flight.withdrawn = True
+            self.withdrawn.append(flight)
+
+    def _forget_withdrawn(self, indices: Collection[int]) -> None:
+        self.withdrawn = [flight for flight in self.withdrawn if flight.fragment not in indices]
+
+    # ---- checkpoints -------------------------------------------------------------------------------------------------
+
+    def store(self, landed: Iterable[PendingSync]) -> None:
+        """Gather the snapshots of the landed and the withdrawn syncs to the gateways, for ``state``."""
+        for flight in (*landed, *self.withdrawn):
+            if flight.stored is None:
+                self._store(flight)
+
+    def _store(self, flight: PendingSync) -> None:
+        if flight.sent:
+            gather = self._path.gather(self._fragments[flight.fragment], flight.sent.values.copy)
+            # The other ranks store an empty tensor, so that all ranks agree on which snapshots have been gathered.
+            flight.stored = gathered(gather) if self._path.parameters.group.is_gateway else torch.empty(0)
+
+    def state(
+        self, flights: Iterable[PendingSync], joins: int
+    ) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+        """Return the description and the tensors of the gathered snapshots. Not a collective."""
+        entries = []
+        tensors = {}
+        for flight in (*flights, *self.withdrawn):
+            if flight.sent and flight.stored is not None:
+                counts = flight.sent.steps, flight.sent.tokens
+                entries.append((flight.slot, flight.fragment, flight.version, *counts))
+                tensors[f"{KEY}.{flight.fragment}"] = flight.stored
+        description = {KEY: {"joins": joins, "slots": entries}} if entries else {}
+        return description, tensors
+
+    def restore(
+        self, own: Mapping[str, Any], tensors: Mapping[str, torch.Tensor], landed: Iterable[PendingSync]
+    ) -> None:
+        """Load the result of ``state``. The ranks get their shards in ``resume``. Raises ValueError."""
+        saved = own.get(KEY, {"joins": 0, "slots": ()})
+        by_slot = {flight.slot: flight for flight in landed}
+        self._joins = saved["joins"]
+        self.withdrawn = []
+        for slot, index, version, steps, tokens in saved["slots"]:
+            flight = by_slot.get(slot) or PendingSync(slot, index, apply_at=0)
+            flight.version = version
+            flight.sent = OverdueSnapshot({}, steps, tokens)
+            flight.stored = tensors.get(f"{KEY}.{index}", torch.empty(0))
+            is_whole = flight.stored.numel() == self._fragments[index].numel
+            if self._path.parameters.group.is_gateway and not is_whole:
+                raise ValueError(f"its tensor {KEY}.{index} is missing or has the wrong size")
+            if not flight.landed:
+                self.withdraw(flight)
+
+    def resume(self, landed: Iterable[PendingSync], joins: int) -> None:
+        """Give the ranks their shards of the restored snapshots. ``joins`` is the gateway's ``TokenAccount.joins``."""
+        # A job that has resumed this checkpoint before may have sent a withdrawn slot again, with more steps.
+        if self.withdrawn and self._path.parameters.group.broadcast(joins != self._joins):
+            self.withdrawn = []
+        for flight in (*landed, *self.withdrawn):
+            if flight.sent and flight.stored is not None:
+                values = self._path.fetch(self._fragments[flight.fragment], flight.stored)
+                flight.sent = OverdueSnapshot(values, flight.sent.steps, flight.sent.tokens)

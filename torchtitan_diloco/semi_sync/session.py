@@ -36,15 +36,14 @@ from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.counters import WorkCounters
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
-from torchtitan_diloco.semi_sync.entry.healing import StateChange, find_change
-from torchtitan_diloco.semi_sync.entry.histories import Saved, join_preserving_fork
-from torchtitan_diloco.semi_sync.entry.rollback import RollbackRequests
+from torchtitan_diloco.semi_sync.entry.histories import RollbackRequests, Saved, join_preserving_fork
+from torchtitan_diloco.semi_sync.entry.plan import StateChange, find_change
 from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard
 from torchtitan_diloco.semi_sync.guard.merge_watch import MergeWatch
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.store.amendment_requests import ask_again
 from torchtitan_diloco.store.events import NOT_JOINED
-from torchtitan_diloco.store.lost_histories import record_loss
+from torchtitan_diloco.store.rollbacks import record_loss
 from torchtitan_diloco.store.tape import has_fused_rda
 from torchtitan_diloco.util.runtime import futures, in_background, time
 

@@ -24,11 +24,11 @@ from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.state import OuterStep
 from torchtitan_diloco.semi_sync.compression import Compressor
+from torchtitan_diloco.semi_sync.gateway_calls import report
 from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard, round_fields
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync, trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S, Session
-from torchtitan_diloco.semi_sync.waiting import report
 from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)

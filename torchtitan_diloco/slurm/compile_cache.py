@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
-from torchtitan_diloco.util.paths import files_below
+from torchtitan_diloco.util.files import files_below
 
 MAX_BYTES = 2 << 30
 """Largest cache that is kept. Saving it delays the end of the job, and some sites' local disks are in RAM."""

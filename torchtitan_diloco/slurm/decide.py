@@ -18,7 +18,7 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config, load_legible, take_config_file
 from torchtitan_diloco.config.parsing.expansion import island_paths, require_expanded
 from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
-from torchtitan_diloco.observe.publishers import HANDS_OVER, runs_at_island
+from torchtitan_diloco.observe.milestone_command import HANDS_OVER, runs_at_island
 from torchtitan_diloco.slurm.restarts import batch_effect, min_nodes_problem, node_counts, start_up_limit_s
 from torchtitan_diloco.slurm.supervisor import CRASHED, Command, Facts, JobState, Supervisor
 from torchtitan_diloco.store.events import INCARNATION
@@ -124,7 +124,7 @@ def tell_hub(commands: Sequence[Command], job: str, trainer: Sequence[str], is_g
     else:
         return
     try:
-        from torchtitan_diloco.net.report_sender import report_failure  # most calls need no HTTP client
+        from torchtitan_diloco.net.reports import report_failure  # most calls need no HTTP client
 
         config = load_legible(*take_config_file(list(trainer)))
         require_expanded(config, {"transport.dir"}.intersection(island_paths(config)))

@@ -12,9 +12,8 @@ from torchtitan_diloco.config.schema.fields import kinds
 from torchtitan_diloco.config.schema.run import RunConfig, SlurmConfig
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.slurm.restarts import node_counts
-from torchtitan_diloco.slurm.sites.profiles import Profile
-from torchtitan_diloco.slurm.sites.schema import Queue, Site
-from torchtitan_diloco.util.times import seconds
+from torchtitan_diloco.slurm.sites.profiles import Profile, Queue, Site
+from torchtitan_diloco.util.units import seconds
 
 GAP = "-gap"
 """The gap job's name is that of its chain with this suffix. The job script knows it too."""

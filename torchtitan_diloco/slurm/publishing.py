@@ -1,21 +1,88 @@
 """Find options with which the site starts the job that publishes the final model, while the user can still correct them."""
 
 import math
+import os
+import shlex
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
 from torchtitan_diloco.errors import Finding, UserError, unwritable
-from torchtitan_diloco.slurm import client, trial
+from torchtitan_diloco.slurm import chain, client
 from torchtitan_diloco.slurm.chain import SUBMIT_LIMIT
 from torchtitan_diloco.slurm.job import Job
-from torchtitan_diloco.slurm.publish_options import PLACE, Choice, names_place, stored_choice, time_option
 from torchtitan_diloco.slurm.script import directives
 from torchtitan_diloco.store.folder import LogPaths
 from torchtitan_diloco.util.files import write_whole
-from torchtitan_diloco.util.times import seconds
+from torchtitan_diloco.util.units import seconds
+
+# JOINED publish_options
+# The sbatch options of the small job that runs the remaining ``milestones.command`` at a run's end.
+#
+# `slurm submit` finds options that the site accepts, and stores them in the island's logs for the last training job.
+
+PLACE = ("--partition", "-p", "--qos", "-q", "--constraint", "-C")
+"""The beginnings of the options that say where a job runs."""
+START_S = 300
+"""Time for the job's start."""
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """The contents of `LogPaths.publish_options`.
+
+    Attributes:
+        given: ``slurm.publish_directives`` at the time.
+        directives: The job's options, which include those.
+        trials: The options of the trial jobs among which they were chosen; empty if none has succeeded.
+    """
+
+    given: list[str]
+    directives: list[str]
+    trials: list[list[str]] = []
+
+
+def stored_choice(logs: Path) -> Choice | None:
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode(LogPaths(logs).publish_options.read_bytes(), type=Choice)
+    return None
+
+
+def names_place(directives: Sequence[str]) -> bool:
+    return any(directive.startswith(PLACE) for directive in directives)
+
+
+def time_option(commands: int, timeout_s: float, longest_s: float) -> str:
+    """Return the ``--time`` for some commands. Slurm may accept a job that is too long, and never start it."""
+    return f"--time={math.ceil(min(commands * timeout_s + START_S, longest_s) / 60)}"
+
+
+def publish_options(logs: Path, given: list[str]) -> list[str]:
+    """Return the job's options as words, from inside a training job. ``given`` is ``slurm.publish_directives``.
+
+    Without a stored choice, the job goes where this one runs, unless ``given`` names a place.
+    """
+    choice = stored_choice(logs)
+    if choice and choice.given == given:
+        directives = choice.directives
+    elif names_place(given):
+        directives = given
+    else:
+        place = {name: os.environ.get(f"SLURM_JOB_{name.upper()}") for name in ("partition", "qos")}
+        directives = [*(f"--{name}={value}" for name, value in place.items() if value), *given]
+    return [word for directive in directives for word in _words(directive)]
+
+
+def _words(directive: str) -> list[str]:
+    """Split a directive as sbatch splits an #SBATCH line."""
+    with suppress(ValueError):  # sbatch reports an unmatched quote
+        return shlex.split(directive)
+    return [directive]
+
+
+# JOINED publishing
 
 _INHERITED = ("--account", "-A", "--cluster", "-M")
 """The small job has these because a training job submits it."""
@@ -86,14 +153,14 @@ def _refusal(options: Sequence[str]) -> str:
     has_memory = any(option.startswith("--mem") for option in options)
     for memory in [[]] if has_memory else [["--mem=16G"], []]:
         try:
-            why = trial.reason_to_wait("\n".join(f"#SBATCH {option}" for option in (*memory, *options)))
+            why = chain.reason_to_wait("\n".join(f"#SBATCH {option}" for option in (*memory, *options)))
         except client.Refused as refused:
             if SUBMIT_LIMIT.search(refusal := str(refused)):
                 raise
             continue
-        if why in trial.UNDECIDED:
+        if why in chain.UNDECIDED:
             raise UserError(why)
-        return why if trial.NEVER.fullmatch(why) else ""
+        return why if chain.NEVER.fullmatch(why) else ""
     return refusal
 
 

@@ -2,16 +2,20 @@
 
 import re
 import shlex
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
-from torchtitan_diloco.slurm.job import GAP, job_name
-from torchtitan_diloco.slurm.queued_scripts import joins_same_run, read_text
-from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
+from torchtitan_diloco.slurm.job import GAP, Job, job_name
+from torchtitan_diloco.slurm.queued_scripts import joins_same_run, read_text, spares_successors
+from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths, RunPaths, island_name
+
+# JOINED queue
 
 _NAME = re.compile(r"(?P<run>.*)-[0-9a-f]{6}-island-(?P<island>\d+)")
 _FILE = re.compile(r"^# Island \d+ of .*?, from (.*)\. By hand:$", re.MULTILINE)
@@ -97,3 +101,93 @@ def _comes_from(script: str, folder: Path, file: Path) -> bool:
         if written := _FILE.search(script):
             return (folder / written[1]).samefile(file)
     return False
+
+
+# JOINED stopping
+# Drain or cancel an island's jobs, which may start, end or requeue themselves meanwhile.
+
+POLL_S = 5
+MOST_POLLS = 18
+"""A minute and a half, because some sites answer squeue from a cache."""
+
+
+def stop_island(
+    run: Path, island: int, jobs: Sequence[Queued], stop: Callable[[Sequence[Queued]], None]
+) -> tuple[int, int]:
+    """Cancel an island's pending ``jobs``, call ``stop`` with the running ones, and return the numbers of both.
+
+    The queue is read again until it shows no other job. Raises UserError if one remains.
+    """
+    stopped: set[int] = set()
+    cancelled: set[int] = set()
+    for poll in range(MOST_POLLS):
+        waiting = [job for job in jobs if job.state == "PENDING"]
+        client.cancel_pending(waiting)  # first, or the next one would start
+        # A completing job takes no signal, but may have requeued itself.
+        client.cancel(job for job in jobs if job.state == "COMPLETING")
+        running = [job for job in jobs if job.is_running and job.number not in stopped]
+        if running:
+            stop(running)
+        stopped.update(job.number for job in running)
+        cancelled.update(job.number for job in waiting)
+        time.sleep(POLL_S if poll else 0)
+        jobs = by_island(run, jobs_near(run, island)).get(island, [])
+        left = [
+            job for job in jobs if job.state == "PENDING" or (job.is_running and job.number not in stopped)
+        ]
+        if not left:
+            return len(stopped), len(cancelled - stopped)
+    numbers = " ".join(str(job.number) for job in left)
+    raise UserError(
+        f"island {island} still has jobs after scancel; repeat the command, or run `scancel {numbers}`"
+    )
+
+
+# JOINED gap_job
+# Keep the job in the queue that trains an island in gaps of the schedule, while its chain waits.
+#
+# The job has no place in the queue to lose, so an edit replaces it. ``slurm/island.sbatch`` keeps it apart from the chain.
+
+
+def match_gap_job(
+    job: Job, script: str, logs: Path, say: Callable[[str], None], warn: Callable[[str], None]
+) -> None:
+    """Give the chain of ``job`` one gap job with ``script``, or none if that is empty. Raises UserError."""
+    near = jobs_near(run_folder(job.config), job.config.island.id)
+    gap_jobs = [each for each in near if each.name == job.name + GAP]
+    is_queued = False
+    for each in gap_jobs:
+        if spares_successors(logs, each):
+            continue
+        if script and client.script_of(each) == script and not is_queued and each.state != "COMPLETING":
+            is_queued = True
+        else:
+            _retire(each, logs, warn)
+    if is_queued or not script:
+        return
+    # Each would otherwise start only to find the other job, and leave.
+    waits = [f"afterany:{each.number}" for each in near if each.name == job.name and each.is_running]
+    waits += ["singleton"] * bool(gap_jobs)
+    try:
+        number = client.submit(script, *([f"--dependency={','.join(waits)}"] if waits else []))
+    except UserError as refused:
+        warn(f"the chain is queued, but no job for gaps (slurm.backfill): {refused}")
+    else:
+        say(f"job {number} trains in gaps of the schedule while the chain waits")
+
+
+def _retire(job: Queued, logs: Path, warn: Callable[[str], None]) -> None:
+    """Cancel a gap job, or let it end without a requeue if it is running."""
+    try:
+        LogPaths(logs).job_file(job.number, JobFile.DRAINED).touch()
+    except OSError as error:
+        raise unwritable(logs, error) from None
+    if job.is_running:
+        warn(
+            f"job {job.number} keeps its settings until the end of its gap; to change that now, run `slurm drain` "
+            "and submit again"
+        )
+    elif job.state == "PENDING":
+        client.cancel_pending([job])
+    else:
+        client.cancel([job])

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
-from torchtitan_diloco.config.parsing.toml_changes import changed_keys, dotted, written_values
+from torchtitan_diloco.config.parsing.toml_text import changed_keys, dotted, written_values
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.slurm import client

@@ -2,13 +2,20 @@
 
 import math
 import os
+import re
+import time
 from dataclasses import dataclass
+from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.config_timeouts import stuck_limit_s
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
+from torchtitan_diloco.config.validation.timeouts import stuck_limit_s
 from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.reading.checks import unverified_corpora
+from torchtitan_diloco.observe.reading import HUB
+from torchtitan_diloco.store.folder import DumpPaths, StepPaths, step_folders, step_of
+
+# JOINED restarts
 
 PAUSES_S = (5, 30, 120)
 """Seconds before consecutive restarts, in which GPUs release their memory and a short outage can pass."""
@@ -129,3 +136,88 @@ def _why_unfit(config: RunConfig, world: int) -> str:
     """Return the first rule that ``world`` ranks break, or ""."""
     broken = (f"{keys[0]} {message}" for keys, message in broken_relations(config, world) if WORLD in keys)
     return next(broken, "")
+
+
+# JOINED nodes
+# Record faulty nodes, one file each, for later jobs to exclude. Delete a node's file to use the node again.
+
+DAYS = 7
+"""Days until an excluded node is tried again, since sites repair nodes."""
+MOST = 16
+"""Maximum number of excluded nodes, so that a small cluster does not run out."""
+_NODE_NAME = re.compile(r"\w[\w.,\[\]-]*", re.ASCII)
+
+
+def folder_of(config: RunConfig) -> Path:
+    """Return the folder of faulty nodes, shared by all runs in the dump folder."""
+    return DumpPaths(config.job.dump_folder).bad_nodes
+
+
+def note(folder: Path, node: str, why: str) -> None:
+    """Record a faulty node. Raises OSError."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / node).write_text(f"{why}\n")
+
+
+def left_out(folder: Path, now: float | None = None) -> list[str]:
+    """Return the nodes to exclude, most recent first. ``now`` is in epoch seconds."""
+    now = time.time() if now is None else now
+    files = folder.iterdir() if folder.is_dir() else ()
+    # The names go into job scripts, and the folder may hold other files.
+    ages = {file.name: now - file.stat().st_mtime for file in files if _NODE_NAME.fullmatch(file.name)}
+    return sorted((name for name in ages if ages[name] < DAYS * 86400), key=lambda name: ages[name])[:MOST]
+
+
+# JOINED progress
+# Count the jobs of a chain that have left no new checkpoint, in the island's ``starts`` file.
+#
+# Each job appends ``STEP JOB``, with the step of the checkpoint that it began at. A later line
+# ``waited JOB [SECONDS [hub [COUNT]]]`` takes that one back. COUNT is the number of waits for the hub so far, which a
+# checkpoint of unmerged work must not reset. The job scripts of earlier releases read and write the same lines.
+
+WAITED = "waited"
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The state of a chain since its latest new checkpoint.
+
+    Attributes:
+        step: Step of that checkpoint, or 0.
+        jobs: Consecutive jobs that began at that step and did more than wait.
+        waited_s: Seconds that this job has waited for other islands, over all its requeues.
+        hub_waits: How often this job has found the hub down.
+        waits: How often it has waited, for whatever reason.
+    """
+
+    step: int
+    jobs: int
+    waited_s: int
+    hub_waits: int
+    waits: int = 0
+
+
+def read_progress(starts: Path, checkpoints: Path, job: str) -> Progress:
+    """Read the progress in the file ``starts`` as Slurm job ``job`` sees it. Raises OSError."""
+    complete = (path for path in step_folders(checkpoints) if os.path.exists(StepPaths(path).commit_marker))
+    step = max(map(step_of, complete), default=0)
+    jobs = waited_s = hub_waits = waits = 0
+    for line in starts.read_text(errors="replace").splitlines():
+        first, writer, seconds, cause, count, *_ = *line.split(), "", "", "", "", ""
+        if first == str(step):
+            jobs += 1
+        elif first == WAITED:
+            jobs = max(0, jobs - 1)
+            if writer == job:
+                waits += 1
+                waited_s += int(seconds) if seconds.isdecimal() else 0
+                hub_waits = int(count) if count.isdecimal() else hub_waits + (cause == HUB)
+        elif first:
+            jobs = waited_s = hub_waits = waits = 0
+    return Progress(step, jobs, waited_s, hub_waits, waits)
+
+
+def record(starts: Path, *words: object) -> None:
+    """Append a line to the ``starts`` file. Raises OSError."""
+    with starts.open("a") as file:
+        file.write(" ".join(map(str, words)) + "\n")

@@ -15,14 +15,19 @@ from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXI
 from torchtitan_diloco.observe.milestone_command import Publisher
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.job import GAP
-from torchtitan_diloco.slurm.nodes import left_out
-from torchtitan_diloco.slurm.progress import WAITED, Progress, read_progress, record
-from torchtitan_diloco.slurm.publish_options import publish_options, time_option
-from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
-from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
-from torchtitan_diloco.slurm.short_jobs import has_time_left
-from torchtitan_diloco.store.command_progress import Progress as CommandProgress
-from torchtitan_diloco.store.command_progress import progress_in
+from torchtitan_diloco.slurm.publishing import publish_options, time_option
+from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, read_text
+from torchtitan_diloco.slurm.restarts import (
+    WAITED,
+    Progress,
+    Restart,
+    RestartPolicy,
+    batch_notice,
+    has_time,
+    left_out,
+    read_progress,
+    record,
+)
 from torchtitan_diloco.store.events import (
     ALL_REJECTED,
     AWAITS_CORRECTION,
@@ -33,6 +38,30 @@ from torchtitan_diloco.store.events import (
     Trace,
 )
 from torchtitan_diloco.store.folder import MILESTONES, DumpPaths, IslandPaths, JobFile, LogPaths, island_of
+from torchtitan_diloco.store.milestones import Progress as CommandProgress
+from torchtitan_diloco.store.milestones import progress_in
+
+# JOINED short_jobs
+# Count the time of a job with ``slurm.backfill`` that release 0.9.0 has queued, which takes the gaps itself.
+
+
+def has_time_left(logs: Path, job: str, *, spent_s: int, time_s: int, time_min_s: int) -> bool:
+    """Add a start of ``spent_s`` to a job's total, and return whether the rest of ``time_s`` is worth another.
+
+    If it is not, the count begins again, for a job that requeues itself anyway. Raises OSError.
+    """
+    file = LogPaths(logs).job_file(job, JobFile.USED)
+    earlier = read_text(file).strip()
+    used_s = spent_s + (int(earlier) if earlier.isdecimal() else 0)
+    if used_s + time_min_s > time_s:
+        file.unlink(missing_ok=True)
+        return False
+    logs.mkdir(exist_ok=True)
+    file.write_text(f"{used_s}\n")
+    return True
+
+
+# JOINED supervisor
 
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""

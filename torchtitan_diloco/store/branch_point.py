@@ -1,8 +1,9 @@
 """The run-wide state in a checkpoint or milestone from which another run starts: the global model and the data positions."""
 
 import json
+import os
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +19,8 @@ from torchtitan_diloco.store import milestones
 from torchtitan_diloco.store.commit_marker import Files, read_marker
 from torchtitan_diloco.store.folder import ANY_ISLAND, ANY_STEP, RunPaths, StepPaths, island_of
 from torchtitan_diloco.store.model_record import ModelRecord
+
+# JOINED branch_point
 
 SETTING = "checkpoint.initial_load_path"
 RECORD = "for_branches"
@@ -284,3 +287,26 @@ def _gossip_peers(stored: Stored) -> Iterator[Stored]:
                 if peer.files and all(theirs[key] == own[key] for key in ("round", "layout")):
                     yield peer
                     break
+
+
+# JOINED branch_sources
+# Match a branch's sources with those of its run. A source's name changes with its files, and with how it is cut.
+
+Sources = Mapping[str, Mapping[str, Any]]
+"""Name -> ``path`` and ``text``, as far as they are known; see ``SampleOrder``."""
+
+_KEYS: tuple[Callable[[Mapping[str, Any]], Any], ...] = (
+    lambda source: source.get("text"),
+    lambda source: source.get("path") and os.path.abspath(source["path"]),
+)
+
+
+def former_names(old: Sources, new: Sources) -> dict[str, str]:
+    """Map names in ``new`` to distinct names in ``old``: the same name, or else the same text, or else the same path."""
+    found = {name: name for name in new if name in old}
+    for key in _KEYS:
+        free = {key(old[name]): name for name in sorted(old.keys() - found.values()) if key(old[name])}
+        for name, source in new.items():
+            if name not in found and key(source) in free:
+                found[name] = free.pop(key(source))
+    return {name: found[name] for name in new if name in found}

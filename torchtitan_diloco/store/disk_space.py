@@ -5,7 +5,7 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.store.commit_marker import checkpoints
-from torchtitan_diloco.util.paths import nearest_there
+from torchtitan_diloco.util.files import nearest_there
 from torchtitan_diloco.util.units import size
 
 SAVE_MARGIN = 1.2

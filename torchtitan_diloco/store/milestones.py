@@ -11,21 +11,25 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import xxhash
 
 from torchtitan_diloco.errors import Damaged, Finding, UserError
+from torchtitan_diloco.outer.history.lineage import State as Description
+from torchtitan_diloco.outer.history.lineage import is_ancestor
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.store.command_progress import note_skipped, progress_in
 from torchtitan_diloco.store.commit_marker import Files, set_aside
 from torchtitan_diloco.store.folder import (
     DELETED,
     DISCARDED,
     MILESTONES,
     UNFINISHED,
+    MilestonesPaths,
     StepPaths,
     step_folders,
     step_name,
@@ -39,6 +43,94 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+# JOINED command_progress
+# The files beside the milestones that record how far ``milestones.command`` has come.
+
+
+class Progress(msgspec.Struct):
+    """The content of `MilestonesPaths.progress`.
+
+    Attributes:
+        done: The ``Milestone.time`` of the latest milestone whose command has ended.
+        failure: That command's alert.
+        begun: The steps for which a command was started, each with the ``ancestry`` of its milestone.
+    """
+
+    done: float = 0.0
+    failure: str = ""
+    begun: dict[int, dict[str, Any] | None] = {}
+
+    def discarded_steps(self, step: int, outer: Description | None) -> list[int]:
+        """Return the steps in ``begun`` that are not part of the history of the milestone of ``step``."""
+        return sorted(
+            each
+            for each, state in self.begun.items()
+            if each > step or (state and outer and not _precedes(state, outer))
+        )
+
+    def succeed(self, step: int, outer: Description | None) -> None:
+        """Record that the command for a milestone has dealt with the ``discarded_steps``."""
+        for each in self.discarded_steps(step, outer):
+            del self.begun[each]
+        self.begun.setdefault(step, ancestry(outer))
+
+
+def ancestry(outer: Description | None) -> dict[str, Any] | None:
+    """Reduce an outer state's description to what shows later whether the run has kept it."""
+    if outer is None:
+        return None
+    fragments = [{"version": each["version"], "lineage": each["lineage"]} for each in outer["fragments"]]
+    kept = {key: outer[key] for key in ("slot", "rollbacks", "takeovers") if key in outer}
+    return kept | {"fragments": fragments}
+
+
+def _precedes(earlier: Description, later: Description) -> bool:
+    # An amendment of a stopped run can divide the model into other fragments, whose lineages cannot be compared.
+    return len(earlier["fragments"]) != len(later["fragments"]) or is_ancestor(earlier, later)
+
+
+def progress_in(folder: Path, name: str = MilestonesPaths.progress) -> Progress | None:
+    with suppress(OSError, ValueError):
+        return msgspec.json.decode((folder / name).read_bytes(), type=Progress)
+    return None
+
+
+def note_elsewhere(folder: Path, step: int, outer: Description) -> None:
+    """Record that another island runs the command for a milestone, so that `publish` here can name it if it is discarded."""
+    progress = progress_in(folder, MilestonesPaths.elsewhere) or Progress()
+    progress.succeed(step, outer)
+    with suppress(OSError):
+        write_whole(MilestonesPaths(folder).elsewhere, [msgspec.json.encode(progress)])
+
+
+def failure_in(folder: Path) -> str:
+    return (progress_in(folder) or Progress()).failure
+
+
+def forget_command(folder: Path) -> None:
+    """End the alert of a command that is no longer set, and let its milestones be pruned."""
+    for name in (MilestonesPaths.progress, MilestonesPaths.skipped):
+        with suppress(OSError):
+            (folder / name).unlink()
+
+
+def note_skipped(folder: Path, step: int) -> None:
+    with suppress(OSError), open(MilestonesPaths(folder).skipped, "a") as file:
+        file.write(f"{step}\n")
+
+
+def take_skipped(folder: Path) -> list[str]:
+    """Return the steps that ``note_skipped`` has been given since the last call."""
+    with suppress(OSError, ValueError):
+        taken = (MilestonesPaths(folder).skipped).replace(folder / f".{MilestonesPaths.skipped}")
+        steps = taken.read_text().split()
+        taken.unlink()
+        return steps
+    return []
+
+
+# JOINED milestones
+
 FORMAT = 2
 READABLE = (1, FORMAT)
 
@@ -51,7 +143,7 @@ class Milestone:
         step: Run progress.
         time: When it was written, in epoch seconds.
         outer: The result of ``OuterState.describe``; None under a method without a shared anchor.
-        hub: The run spec and the hub's entries for the tensors (see ``hub.storage.milestones``); None on an island.
+        hub: The run spec and the hub's entries for the tensors (see ``hub.storage.tensor_files``); None on an island.
     """
 
     path: Path
@@ -131,7 +223,7 @@ def read_milestone(path: Path) -> Milestone:
     )
 
 
-def milestones(folder: Path) -> list[Milestone]:
+def list_milestones(folder: Path) -> list[Milestone]:
     """List the milestones in a folder, oldest first. Unreadable ones are logged and left in place."""
     found = []
     for path in step_folders(folder):
@@ -152,7 +244,7 @@ def set_aside_after(
     """
     later = {path for path in step_folders(folder) if step_of(path) > step}
     if slot is not None:
-        later |= {one.path for one in milestones(folder) if one.outer and one.outer["slot"] > slot}
+        later |= {one.path for one in list_milestones(folder) if one.outer and one.outer["slot"] > slot}
     return move_aside(later.difference(spare))
 
 
@@ -256,7 +348,7 @@ class MilestoneWriter:
 
     def _prune(self, began: int) -> None:
         """Thin out all but the final models. Up to ``keep`` further ones stay while they wait for ``milestones.command``."""
-        found = [one for one in milestones(self.folder) if not holds_final_model(one.path)]
+        found = [one for one in list_milestones(self.folder) if not holds_final_model(one.path)]
         kept = thin_out(
             [one.step for one in found], self._keep, min(began, found[0].step - 1) if found else 0
         )

@@ -17,7 +17,7 @@ import xxhash
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.commit_marker import Files
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.store.migrations.model_record import migrate_record_settings
+from torchtitan_diloco.store.migrations.settings import migrate_record_settings
 from torchtitan_diloco.util.files import write_whole
 
 AVERAGED = "averaged.json"
@@ -40,7 +40,7 @@ class ModelRecord:
     """What a model was trained as.
 
     Attributes:
-        identity: The values that are compared; see ``outer.identity``.
+        identity: The values that are compared; see ``outer.spec``.
         settings: See ``configure.recorded_settings``; empty if the trainer was not configured from a TOML file.
         tokenizer: The content of the tokenizer's files, by name.
     """

@@ -20,8 +20,8 @@ import xxhash
 
 from torchtitan_diloco.errors import Damaged, Finding
 from torchtitan_diloco.outer import tensor_files
-from torchtitan_diloco.outer.offload import remember_file
 from torchtitan_diloco.outer.sharded import ShardedTensor
+from torchtitan_diloco.outer.tensor_files import remember_file
 from torchtitan_diloco.store.commit_marker import HashingReader
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.util.files import sync, write_whole

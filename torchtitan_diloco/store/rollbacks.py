@@ -6,6 +6,8 @@ module, so it does not import torch.
 """
 
 import json
+import logging
+import os
 import re
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -15,16 +17,21 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
-from torchtitan_diloco.errors import UserError
+import msgspec
+
+from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.in_effect import requests_of
-from torchtitan_diloco.outer.history.lineage import fork_between, tokens_of
+from torchtitan_diloco.outer.history.lineage import Fork, fork_between, loses_to, tokens_of
 from torchtitan_diloco.outer.history.rollback import (
     Rollback,
+    combined_lineage,
     generation_of,
     is_discarded,
     rollbacks_of,
     rolled_back,
+    since,
+    united,
 )
 from torchtitan_diloco.store import milestones
 from torchtitan_diloco.store.amendment_requests import note_offered
@@ -34,13 +41,123 @@ from torchtitan_diloco.store.folder import (
     DISCARDED,
     MILESTONES,
     UNFINISHED,
+    IslandPaths,
     RunPaths,
     StepPaths,
     step_name,
 )
-from torchtitan_diloco.store.lost_histories import KnownHistory
-from torchtitan_diloco.store.rollback_requests import requested_generation, requested_rollbacks
 from torchtitan_diloco.util.files import sync, write_whole
+
+logger = logging.getLogger(__name__)
+
+# JOINED lost_histories
+# Tell which of an island's checkpoints and milestones belong to a history that has lost against one with more tokens.
+#
+# Commands use this module, so it does not import torch.
+
+State = Mapping[str, Any]
+"""The result of ``OuterState.describe``."""
+
+
+@dataclass(frozen=True, slots=True)
+class KnownHistory:
+    """What an island knows of the run's history.
+
+    Attributes:
+        newest: The state of its newest checkpoint.
+        fork_slot: If that state has itself lost, the first slot that the run's history does not share.
+    """
+
+    newest: State | None = None
+    fork_slot: int | None = None
+
+    @classmethod
+    def of(cls, island_folder: Path, newest: State | None) -> "KnownHistory":
+        """Add the island's ``lost.json``, unless the island has trained or loaded another state since it was written."""
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            lost = json.loads(IslandPaths(island_folder).lost.read_bytes())
+            if newest is not None and lost["lineage"] == _lineage(newest):
+                return cls(newest, int(lost["slot"]))
+        return cls(newest)
+
+    def has_lost(self, state: State) -> bool:
+        """Return whether the state of one of the island's checkpoints or milestones is not part of the run."""
+        if self.fork_slot is not None and state["slot"] > self.fork_slot:
+            return True
+        return self.newest is not None and loses_to(state, self.newest)
+
+
+def record_loss(island_folder: Path, state: State, fork: Fork) -> None:
+    """Record that the run has ended without the commits that ``state`` has after ``fork``. Raises OSError."""
+    text = json.dumps({"lineage": _lineage(state), "slot": fork.slot})
+    write_whole(IslandPaths(island_folder).lost, [text.encode()])
+
+
+def _lineage(state: State) -> str:
+    return combined_lineage(entry["lineage"] for entry in state["fragments"])
+
+
+# JOINED rollback_requests
+# The rollbacks that an island has to follow: those requested in its run folder, and those heard of at the Lighthouse.
+#
+# ``store.rollbacks`` writes the requests.
+
+
+class News(msgspec.Struct, frozen=True):
+    """What an island has heard of a history that it does not hold. Commands and later jobs read it.
+
+    Attributes:
+        rollbacks: The ``Rollback.brief`` of each rollback that the island had yet to follow, oldest first.
+        has_missed_end: Whether the run has ended at another site, with a later model than this island's.
+    """
+
+    rollbacks: tuple[Rollback, ...] = ()
+    has_missed_end: bool = False
+
+
+def read_news(island_folder: Path | None) -> News:
+    if island_folder is not None:
+        with suppress(OSError, ValueError):
+            return msgspec.json.decode(IslandPaths(island_folder).heard.read_bytes(), type=News)
+    return News()
+
+
+def store_news(island_folder: Path | None, news: News) -> None:
+    """Replace the file. A failure is only logged, since the Lighthouse tells the next job again."""
+    if island_folder is None or news == read_news(island_folder):
+        return
+    try:
+        write_whole(IslandPaths(island_folder).heard, [msgspec.json.encode(news)])
+    except OSError as error:
+        logger.warning("%s", unwritable(IslandPaths(island_folder).heard, error))
+
+
+def requested_generation(run: Path) -> int:
+    """Return the generation of the newest request, or 0."""
+    try:
+        return max((int(name) for name in os.listdir(RunPaths(run).rollbacks) if name.isdecimal()), default=0)
+    except OSError:
+        return 0
+
+
+def requested_rollbacks(run: Path) -> tuple[Rollback, ...]:
+    """Return the rollbacks that are requested in a run folder, or at another site as far as its islands have heard."""
+    own = _of_newest_request(run)
+    islands = (run, *RunPaths(run).island_folders().values())
+    heard = united(*(read_news(island).rollbacks for island in islands))
+    return (*own, *since(heard, own[-1].generation if own else 0))
+
+
+def _of_newest_request(run: Path) -> tuple[Rollback, ...]:
+    """Return the rollbacks of the newest request; none if it is damaged, which an island reports when it joins."""
+    try:
+        path = StepPaths(RunPaths(run).rollbacks / str(requested_generation(run))).description
+        return rollbacks_of(json.loads(path.read_bytes())["outer"])
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return ()
+
+
+# JOINED rollbacks
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +223,7 @@ def newest_state(folder: Path) -> Mapping[str, Any] | None:
 
 def milestone_snapshots(folder: Path) -> list[Snapshot]:
     """List the milestones that have an outer state."""
-    found = (read_snapshot(one.path, one.step) for one in milestones.milestones(folder))
+    found = (read_snapshot(one.path, one.step) for one in milestones.list_milestones(folder))
     return [snapshot for snapshot in found if snapshot]
 
 

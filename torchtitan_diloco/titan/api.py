@@ -39,13 +39,10 @@ else:
     from torchtitan.observability import metrics
     from torchtitan.observability.logging import init_logger
 
-    from torchtitan_diloco.titan.v04.batches import BaseDataLoader
     from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
     from torchtitan_diloco.titan.v04.differences import Loggers as LoggerContainer
-    from torchtitan_diloco.titan.v04.metrics import MetricsProcessor
     from torchtitan_diloco.titan.v04.model import ModelSpec
-    from torchtitan_diloco.titan.v04.trainer import Trainer
-    from torchtitan_diloco.titan.v04.validator import Validator
+    from torchtitan_diloco.titan.v04.trainer import BaseDataLoader, MetricsProcessor, Trainer, Validator
 
 DATA_PARALLEL = "dp" if V04 else "batch"
 """Name of the mesh whose ranks read different data."""

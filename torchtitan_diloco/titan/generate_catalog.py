@@ -17,18 +17,17 @@ from typing import Any
 from unittest.mock import patch
 
 from torchtitan_diloco.config.schema.fields import get, keys, sections
+from torchtitan_diloco.config.schema.ranges import ADDITIONS, TABLE, TEXT_MODELS, is_user_base, text_models
 from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig
-from torchtitan_diloco.config.schema.titan_names import (
-    ADDITIONS,
-    TABLE,
-    TEXT_MODELS,
-    is_user_base,
-    text_models,
-)
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.model.registry import comm_backend, families, flavors, spec_builder
-from torchtitan_diloco.titan.own_code.classes import class_of, is_own, overridden
-from torchtitan_diloco.titan.own_code.own_values import hyperparameter_values, validator_values
+from torchtitan_diloco.titan.own_code.classes import (
+    class_of,
+    hyperparameter_values,
+    is_own,
+    overridden,
+    validator_values,
+)
 from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, V04
 
 _SECTIONS = {"profiling": "profiler", "validation": "validator"}

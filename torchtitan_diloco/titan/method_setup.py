@@ -5,46 +5,112 @@ import logging
 import os
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from torchtitan.components.checkpointer import LR_SCHEDULER
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.config.schema.semi_sync import merge_weight
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange import make_transport
-from torchtitan_diloco.exchange.gossip.connect import open_mailbox
-from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
-from torchtitan_diloco.island import frozen
+from torchtitan_diloco.exchange.gossip.remote import open_mailbox
+from torchtitan_diloco.exchange.hub_client.reporter import Reporter
+from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload
+from torchtitan_diloco.island import parameters
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
+from torchtitan_diloco.island.lifecycle.walltime import QUEUED
 from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.island.tensors import buffer_names
+from torchtitan_diloco.net.reports import has_hub
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.slots import own_steps
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 from torchtitan_diloco.semi_sync.methods.none import NoSync
-from torchtitan_diloco.semi_sync.methods.sync.connect import open_lockstep
+from torchtitan_diloco.semi_sync.methods.sync.quorum import open_lockstep
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
-from torchtitan_diloco.store.events import TOGETHER, Trace
+from torchtitan_diloco.store.events import JOBS_LEFT, TOGETHER, Trace
 from torchtitan_diloco.store.folder import IslandPaths, StepPaths
 from torchtitan_diloco.store.milestones import is_milestone
 from torchtitan_diloco.store.tape import has_averaged_buffers
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
-from torchtitan_diloco.titan.lr_schedule import move_schedule
-from torchtitan_diloco.titan.model.probe import probe_logits
-from torchtitan_diloco.titan.monitoring import site_name
-from torchtitan_diloco.titan.optimizers import GroupedOptimizers, check_groups, group_numbers
-from torchtitan_diloco.titan.own_code.own_optimizer import checked_masters, state_renewal
+from torchtitan_diloco.titan.model.outputs import probe_logits
+from torchtitan_diloco.titan.optimizers import GroupedOptimizers, check_groups, group_numbers, move_schedule
+from torchtitan_diloco.titan.own_code.checks import checked_masters, state_renewal
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+from torchtitan_diloco.util.process import LAUNCHER_PID
+from torchtitan_diloco.util.units import epoch_seconds
 
 logger = logging.getLogger(__name__)
+
+# JOINED monitoring
+# Connect a trainer to `status` and the dashboard.
+
+JOB_NODES = "DILOCO_JOB_NODES"
+
+
+def site_name(config: IslandTrainerConfig) -> str:
+    return config.site or os.environ.get("SLURM_CLUSTER_NAME") or config.island.name
+
+
+def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
+    """Return the fields of the `start` event."""
+    steps = None if config.token_budget else config.training.steps
+    has_slots = method_traits(config.semi_sync.method).has_slots
+    own_sync_every = config.island.own_sync_every if has_slots else None
+    return {
+        "method": config.semi_sync.method,
+        "num_islands": config.semi_sync.num_islands,
+        "site": site_name(config) or None,
+        "async_checkpoint": config.checkpoint.async_mode != "disabled",
+        "transport": config.transport.kind,
+        "sync_every": config.island.own_sync_every or config.semi_sync.sync_every,
+        "fragments": config.semi_sync.fragment_count,
+        "overlap": config.semi_sync.overlap,
+        "optimizer": config.inner_settings,
+        "package_version": __version__,
+        "weighting": merge_weight(config.semi_sync.merge, config.semi_sync.outer),
+        "deadline": epoch_seconds(os.environ.get("SLURM_JOB_END_TIME", "")),
+        "jobs_left": int(jobs) if (jobs := os.environ.get(JOBS_LEFT, "")).isdecimal() else None,
+        "run_steps": steps,
+        "last_step": steps and own_steps(steps, config.semi_sync.sync_every, own_sync_every),
+        **_allocation(),
+    }
+
+
+def _allocation() -> dict[str, Any]:
+    """Describe the island's Slurm job. The islands of `run` share theirs, so none of them is billed for it."""
+    # Our batch script sets SLURM_JOB_NUM_NODES to the nodes that train, which may be fewer than it holds.
+    nodes = os.environ.get(JOB_NODES) or os.environ.get("SLURM_JOB_NUM_NODES", "")
+    if LAUNCHER_PID in os.environ or not nodes.isdecimal():
+        return {}
+    began = os.environ.get(QUEUED, "").partition(" ")[2] or os.environ.get("SLURM_JOB_START_TIME", "")
+    return {"nodes": int(nodes), "job_start": epoch_seconds(began)}
+
+
+def start_reporter(config: IslandTrainerConfig, run_id: str, trace: Trace) -> Reporter | None:
+    """Start reporting, if this rank writes the events and the run has a hub."""
+    transport = config.transport
+    if trace.folder is None or not has_hub(transport):
+        return None
+    member = Member(trace.island, trace.incarnation)
+    return Reporter(
+        transport, run_id, member, trace.folder, partial(trace.alert, source="hub"), trace.unwritten
+    )
+
+
+# JOINED method_setup
 
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 """Environment variable by which a launcher names the run; without it `job.name` does."""
@@ -121,10 +187,12 @@ def build_setup(
 
 def _exchanged_parameters(trainer: Trainer, group: IslandGroup, masters: MasterCopies) -> IslandParameters:
     config, traits = trainer.config, trainer.config.semi_sync.traits
-    omit = frozen.freeze(trainer.model_parts, config.freeze, group)
+    omit = parameters.freeze(trainer.model_parts, config.freeze, group)
     keep = config.island.exchange_frozen or traits.per_step or traits.standalone
     if omit and not keep and config.checkpoint.enable:
-        keep = group.broadcast(group.rank == 0 and frozen.were_exchanged(Path(trainer.checkpointer.folder)))
+        keep = group.broadcast(
+            group.rank == 0 and parameters.were_exchanged(Path(trainer.checkpointer.folder))
+        )
     averaged = _averaged_buffers(trainer, group) if traits.has_slots else []
     config.agreement.update(buffers.as_settings(averaged))
     return IslandParameters(trainer.model_parts, group, () if keep else omit, averaged, masters)

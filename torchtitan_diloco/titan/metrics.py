@@ -1,27 +1,174 @@
 """TorchTitan's metrics, extended with events, logging of the last step and a single TensorBoard folder."""
 
+import logging
 import math
 import os
+import sys
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from math import hypot
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from tensorboard.compat.proto.event_pb2 import Event, SessionLog
+from torch.utils.tensorboard import SummaryWriter
 from torchtitan.tools import utils
 
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.observe.scores import Score, scores, source_fields
-from torchtitan_diloco.observe.wandb_run import WandbWriter
+from torchtitan_diloco.observe.figures import Score, scores, source_fields
+from torchtitan_diloco.observe.wandb_run import MetricHistory, WandbWriter, exported, thinned
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.titan.api import DIMS, LoggerContainer, MetricsProcessor, metrics
-from torchtitan_diloco.titan.curves import Curves
-from torchtitan_diloco.titan.model.pipeline import last_stage_loss
-from torchtitan_diloco.titan.outer_metrics import OuterMetrics
-from torchtitan_diloco.titan.wandb_curves import WandbCurves
+from torchtitan_diloco.titan.api import metrics as upstream
+from torchtitan_diloco.titan.model.loss import last_stage_loss
+
+logger = logging.getLogger(__name__)
+
+# JOINED outer_metrics
+# Outer-loop scalars for TensorBoard and W&B, derived from events.
+
+
+class OuterMetrics:
+    """Aggregates the slots between two logged steps."""
+
+    def __init__(self) -> None:
+        self._sums: Counter[str] = Counter()
+        self._means: dict[str, list[float]] = defaultdict(list)
+        self._latest: dict[str, dict[int, float]] = defaultdict(dict)  # by fragment
+
+    def add(self, event: Mapping[str, Any]) -> None:
+        if event["event"] == "round":
+            for name in ("bytes_sent", "bytes_received", "stall_s", "exchange_s"):
+                self._sums[f"outer/{name}"] += event.get(name) or 0
+            self._sums["outer/failed_slots"] += not (event.get("committed") or event.get("empty"))
+            if event.get("committed"):
+                self._means["outer/participants"].append(len(event.get("participants", ())))
+            for name in event.keys() & {"delta_norm", "update_norm", "total_tokens"}:
+                self._latest[name][event.get("fragment", 0)] = event[name]
+        elif event["event"] == "consensus" and event.get("js") is None:  # gossip logs its own probes
+            for name in ("l2", "cosine", "norm_ratio"):
+                if event.get(name) is not None:
+                    self._means[f"consensus/{name}"].append(event[name])
+
+    def take(self, estimated_tokens: int) -> dict[str, float]:
+        """Return the scalars, if a slot ended since the last call. The estimate is for methods with no global count."""
+        if not self._sums:
+            return {}
+        scalars = {**self._sums, **{name: fmean(values) for name, values in self._means.items()}}
+        self._sums.clear()
+        self._means.clear()
+        for name, values in self._latest.items():
+            scalars[f"outer/{name}"] = (
+                max(values.values()) if name == "total_tokens" else hypot(*values.values())
+            )
+        if "total_tokens" not in self._latest:
+            scalars["outer/total_tokens_estimate"] = estimated_tokens
+        return scalars
+
+
+# JOINED curves
+# TensorBoard logging with one folder for all incarnations of an island and one value per step.
+
+
+class Curves(upstream.TensorBoardLogger):
+    """Steps that are trained again, after a restart or a heal, replace what was logged for them before."""
+
+    def __init__(self, folder: str, tag: str | None = None) -> None:
+        self.folder, self.tag = folder, tag
+        self.writer: SummaryWriter | None = None  # type: ignore[assignment]
+        self.first: int | None = None
+        """The next write tells readers to drop all values from this step on."""
+        self._latest: dict[str, int] = {}  # by metric, the last step that this process has written
+
+    def begin_step(self, step: int) -> None:
+        """``step`` is about to be trained, so any values from it on are stale."""
+        if not self._latest or step <= max(self._latest.values()):
+            self.first = step if self.first is None else min(self.first, step)
+
+    def log(self, metrics: dict[str, object], step: int) -> None:
+        self.begin_step(step + 1 if self._latest else step)
+        try:
+            if self.writer is None:
+                self.writer = SummaryWriter(self.folder, max_queue=1000)
+            if self.first is not None:
+                # What purge_step writes, but without a new file: files of the same second may be read out of order.
+                purge = Event(step=self.first, session_log=SessionLog(status=SessionLog.START))
+                self.writer._get_file_writer().add_event(purge)
+                self._latest = {name: min(last, self.first - 1) for name, last in self._latest.items()}
+                self.first = None
+            # A heal may return to a step that has been validated already.
+            new = {name: value for name, value in metrics.items() if self._latest.get(name, -1) < step}
+            for name, value in new.items():
+                self.writer.add_scalar(name if self.tag is None else f"{self.tag}/{name}", value, step)
+            self._latest |= dict.fromkeys(new, step)
+        except OSError as error:
+            logger.warning("%s cannot be written (%s); the curves have a gap", self.folder, error.strerror)
+            self.writer = None
+
+    def close(self) -> None:
+        if self.writer is not None:
+            with suppress(OSError):  # already reported
+                super().close()
+
+
+# JOINED wandb_curves
+# W&B logging that follows rollbacks.
+#
+# W&B ignores every step below the highest that a run has, and cannot rewind an offline run. So the island continues in a
+# new W&B run, which begins with a copy of the surviving steps.
+
+DISCARDED = "rolled-back"
+"""Tag of a W&B run whose last steps a rollback has discarded."""
+
+
+class WandbCurves(upstream.BaseLogger):
+    """Wraps the logger that ``build`` makes from the W&B environment variables."""
+
+    def __init__(self, writer: WandbWriter, build: Callable[[], upstream.BaseLogger]) -> None:
+        self._writer, self._build = writer, build
+        self._history = MetricHistory(writer.path.with_suffix(".jsonl"))
+        self._is_resumed = writer.path.exists()
+        self._logger = self._open()
+
+    def _open(self) -> upstream.BaseLogger:
+        with exported(self._writer.variables()):
+            return self._build()
+
+    def log(self, metrics: dict[str, Any], step: int) -> None:
+        self._history.add(metrics, step)
+        self._logger.log(metrics, step)
+
+    def roll_back(self, step: int) -> None:
+        """Continue in a new W&B run if this one has steps after ``step``."""
+        steps = self._history.read()
+        if not (max(steps) > step if steps else self._is_resumed):  # releases before 0.4.0 kept no history
+            return
+        wandb = sys.modules.get("wandb")
+        if wandb and wandb.run is not None:
+            wandb.run.tags = (*(wandb.run.tags or ()), DISCARDED)
+        self._logger.close()
+        if wandb:
+            wandb.teardown()  # it reads the environment variables only once otherwise
+        self._writer.count_rollback()
+        self._logger, self._is_resumed = self._open(), False
+        surviving = {at: metrics for at, metrics in steps.items() if at <= step}
+        for at, metrics in thinned(surviving).items():
+            self._logger.log(metrics, at)
+        self._history.replace(surviving)
+        logger.info("the curves after step %d continue in a new W&B run", step)
+
+    def close(self) -> None:
+        self._history.close()
+        self._logger.close()
+
+
+# JOINED metrics
 
 
 class IslandMetrics(MetricsProcessor):

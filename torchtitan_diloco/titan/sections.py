@@ -1,6 +1,7 @@
 """Fill TorchTitan's config dataclasses from TOML sections."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
@@ -8,8 +9,9 @@ from typing import Any
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import CheckpointConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.own_code.classes import class_of, extended, is_own, stock_base
-from torchtitan_diloco.titan.own_code.own_values import HYPERPARAMETERS
+from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, class_of, extended, is_own, stock_base
+
+# JOINED sections
 
 
 def config_class(component: type) -> Any:
@@ -119,3 +121,20 @@ def require_dataset(section: str, name: str, registered: Collection[str]) -> Non
             f'{section}.dataset: "{name}" is not among TorchTitan\'s DATASETS, which are {", ".join(registered)}; '
             "register it in the module of job.base"
         )
+
+
+# JOINED errors
+# Convert TorchTitan's configuration errors into user errors.
+
+
+@contextmanager
+def refused_by_torchtitan(section: str = "") -> Iterator[None]:
+    """Re-raise validation errors of TorchTitan's dataclasses as `UserError`, keeping their message."""
+    ours = {"profiler": "profiling", "validator": "validation", "checkpointer": "checkpoint"}.get(
+        section, section
+    )
+    try:
+        yield
+    except (ValueError, AssertionError, ImportError, NotImplementedError) as e:
+        text = f"[{ours}]: {e}" if ours and "." not in ours else f"{ours}: {e}" if ours else str(e)
+        raise UserError(f"{text} (refused by TorchTitan)") from e

@@ -1,9 +1,11 @@
 """Trainer settings that an island adds to TorchTitan's configuration."""
 
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Annotated, Any
 
 import tyro
+from torchtitan.distributed import utils as dist_utils
 
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
@@ -12,10 +14,12 @@ from torchtitan_diloco.config.schema.diloco import (
     TransportConfig,
     WalltimeConfig,
 )
-from torchtitan_diloco.config.schema.milestones import MilestonesConfig
+from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.config.schema.run import BaseCalls
-from torchtitan_diloco.outer.defaults import RunDefaults
-from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.outer.spec import RunDefaults
+from torchtitan_diloco.titan.api import DIMS, ParallelDims, Trainer
+
+# JOINED trainer_config
 
 
 @dataclass(kw_only=True, slots=True)
@@ -76,3 +80,26 @@ class IslandTrainerConfig(Trainer.Config):
     """Spares the comparison of the sites' model code further calls of the user's function."""
     base_notes: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
     """What the island wraps, replaces or changes in the config of the user's function; empty without such a function."""
+
+
+# JOINED train_timeout
+# Applies ``comm.train_timeout_seconds`` after the first step of a process, whatever that step's number.
+
+
+@dataclass(slots=True)
+class TrainTimeout:
+    """TorchTitan applies it at ``loaded_step + 1`` only, which an island skips when it heals or catches up."""
+
+    seconds: float
+    dims: ParallelDims
+    loaded_step: int = 0
+    warmed_up: bool = False
+    """Whether this process has trained a step, and so is past compilation and lazy initialization."""
+    applied: bool = False
+
+    def between_steps(self, step: int) -> None:
+        """Call on all ranks, after the checkpoint and the validation of ``step``."""
+        if self.warmed_up and not self.applied:
+            self.applied = True
+            if step != self.loaded_step + 1:
+                dist_utils.set_pg_timeouts(timeout=timedelta(seconds=self.seconds), **{DIMS: self.dims})

@@ -9,18 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.folders import island_folder
-from torchtitan_diloco.config.schema.own_tokenizer import lacks_tokenizer_files
+from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files
+from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.config.validation.titan import require_supported
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import inspected_base, values_of
 from torchtitan_diloco.titan.model.spec import is_model_of_base, island_base, run_model
-from torchtitan_diloco.titan.own_code.classes import class_of, extended, is_own
-from torchtitan_diloco.titan.own_code.own_values import reads_own_data
-from torchtitan_diloco.titan.sections import changed_keys, config_class, require_places
+from torchtitan_diloco.titan.own_code.classes import class_of, extended, is_own, reads_own_data
+from torchtitan_diloco.titan.sections import changed_keys, config_class, refused_by_torchtitan, require_places
 from torchtitan_diloco.util.versions import V04
 
 

@@ -27,7 +27,7 @@ def hf_obstacle(fields: dict[str, Any]) -> str:
     """Return why the structure of a config.json's model cannot be trained; "" if it can, or without ``transformers``."""
     if find_spec("transformers") is None:
         return ""
-    from torchtitan_diloco.titan.hf.structure import obstacle
+    from torchtitan_diloco.titan.hf.building import obstacle
 
     return obstacle(fields)
 

@@ -14,11 +14,18 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag, outlast_signals
-from torchtitan_diloco.observe.scores import Score, mixture_score
+from torchtitan_diloco.observe.figures import Score, mixture_score
 from torchtitan_diloco.titan.api import DATA_PARALLEL, BaseValidator, Validator
-from torchtitan_diloco.titan.loaders.even_batches import Batch, even_batches, pad_rows, stack_rows
-from torchtitan_diloco.titan.loaders.held_out_loader import HeldOutLoader
-from torchtitan_diloco.titan.loaders.partition import Reader, is_text_loader, partition
+from torchtitan_diloco.titan.loaders.dataloader import HeldOutLoader
+from torchtitan_diloco.titan.loaders.partition import (
+    Batch,
+    Reader,
+    even_batches,
+    is_text_loader,
+    pad_rows,
+    partition,
+    stack_rows,
+)
 from torchtitan_diloco.titan.model.loss import next_token_loss
 from torchtitan_diloco.util.logs import without_message
 from torchtitan_diloco.util.versions import V04

@@ -5,8 +5,10 @@ import fcntl
 import logging
 import mmap
 import os
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+import re
+import shutil
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from io import FileIO
 from pathlib import Path
@@ -14,6 +16,8 @@ from secrets import token_hex
 from threading import Lock
 
 logger = logging.getLogger(__name__)
+
+# JOINED files
 
 DIRECT_BYTES = 8 << 20
 """Size of the writes that bypass the page cache."""
@@ -176,3 +180,121 @@ def _write_direct(descriptor: int, pieces: Iterable[bytes | memoryview]) -> list
                     fcntl.fcntl(descriptor, fcntl.F_SETFL, usual)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, usual)
     return [bytes(aligned[:filled])]
+
+
+# JOINED paths
+# Find files and folders.
+
+
+def cache_folder() -> Path:
+    """Return the folder for the user's caches. Raises RuntimeError if the user has no home folder."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "torchtitan_diloco"
+
+
+def config_folder() -> Path:
+    """Return the folder of the user's site profiles and tokens."""
+    return Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"), "torchtitan-diloco")
+
+
+def files_below(folder: Path) -> list[Path]:
+    """List the files in a folder and its subfolders, sorted."""
+    return sorted(path for path in folder.rglob("*") if path.is_file())
+
+
+def nearest_there(path: Path) -> Path:
+    """The path itself, or the closest folder above it that exists."""
+    return next(place for place in (path.absolute(), *path.absolute().parents) if place.exists())
+
+
+def is_pattern(given: str | Path) -> bool:
+    """Return whether a path has wildcards, and is not the name of an existing file or folder."""
+    return bool(re.search(r"[*?[]", str(given))) and not os.path.exists(given)
+
+
+# JOINED atomic
+# Atomic creation of a folder, by one process at a time.
+
+_PREPARING = ".preparing-"
+
+
+@contextmanager
+def exclusive(path: Path) -> Iterator[bool]:
+    """Holds a lock beside `path`; waits while another process holds it, and is freed by the kernel if that one dies.
+
+    Yields False on a file system without locks: the caller then relies on the atomic rename alone.
+    """
+    lock = path.parent / f".{path.name}.lock"
+    while True:
+        descriptor = os.open(lock, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o666)
+        try:
+            locked = _acquire(descriptor, path)
+            # The last holder removes the file; a lock on a removed file protects nothing.
+            current = _names(lock, descriptor)
+        except BaseException:
+            os.close(descriptor)
+            raise
+        if current or not locked:
+            break
+        os.close(descriptor)
+    try:
+        yield locked
+    finally:
+        lock.unlink(missing_ok=True)
+        os.close(descriptor)
+
+
+def _names(file: Path, descriptor: int) -> bool:
+    try:
+        return os.path.samestat(os.stat(file), os.fstat(descriptor))
+    except FileNotFoundError:
+        return False
+
+
+def _acquire(descriptor: int, path: Path) -> bool:
+    try:
+        locked = lock_file(descriptor, wait=False)
+    except BlockingIOError:
+        logger.info("waiting for another process that prepares %s", path)
+        locked = lock_file(descriptor, wait=True)
+    if not locked:
+        logger.warning("the file system of %s has no locks: two processes may prepare it at once", path)
+    return locked
+
+
+@contextmanager
+def appearing_folder(path: Path, *, clean: bool) -> Iterator[Path]:
+    """Yield an empty hidden sibling of `path`, then flush it to disk and rename it to `path`.
+
+    An exception removes the sibling. `clean` (only under the lock) also removes leftovers of killed processes. Raises
+    OSError, in particular if `path` has meanwhile become a non-empty folder.
+    """
+    if clean:
+        remove_leftovers(path)
+    folder = path.parent / f".{path.name}{_PREPARING}{process_name()}"
+    folder.mkdir()
+    try:
+        yield folder
+        publish(folder, path)
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+
+
+def remove_leftovers(path: Path) -> None:
+    """Remove what `appearing_folder` has left in killed processes. Call only under the lock."""
+    for leftover in path.parent.iterdir():
+        if leftover.name.startswith(f".{path.name}{_PREPARING}"):
+            shutil.rmtree(leftover)
+
+
+def publish(folder: Path, path: Path) -> None:
+    """Flush a folder's files to disk, and rename it to `path`. Raises OSError."""
+    for file in folder.iterdir():
+        sync(file)
+    sync(folder)
+    os.rename(folder, path)
+    sync(path.parent)
+
+
+def process_name() -> str:
+    return f"{os.uname().nodename}-{os.getpid()}"

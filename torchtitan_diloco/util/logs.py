@@ -2,8 +2,12 @@
 
 import logging
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+
+# JOINED logs
 
 
 def log_to_stderr() -> None:
@@ -30,3 +34,62 @@ def without_message(text: str, logger_name: str = "") -> Iterator[None]:
         yield
     finally:
         logging.getLogger(logger_name).removeFilter(keep)
+
+
+# JOINED log_repeats
+# Keep a lasting fault, such as a full disk, from filling the hub's log with one warning.
+
+GAP_S = 10.0
+"""A warning counts as a repeat if its last occurrence is at most this old."""
+REMIND_S = 600.0
+"""Interval at which a warning that keeps repeating is logged again."""
+
+
+@dataclass(slots=True)
+class _Series:
+    logged_at: float
+    seen_at: float
+    omitted: int = 0
+
+
+class RepeatFilter(logging.Filter):
+    """Omits the repeats of warnings and errors, and adds their number to the next one that it lets through."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._series: dict[tuple[str, ...], _Series] = {}
+        self._lock = threading.Lock()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno < logging.WARNING or record.exc_info:
+            return True
+        # The text of an OSError names a temporary file, which is another at each attempt.
+        causes = (each.strerror or each if isinstance(each, OSError) else each for each in record.args or ())
+        key = (str(record.msg), *map(str, causes))
+        now = record.created
+        with self._lock:
+            series = self._series.get(key)
+            if series and 0 <= now - series.seen_at <= GAP_S and now - series.logged_at < REMIND_S:
+                series.seen_at = now
+                series.omitted += 1
+                return False
+            self._series = {
+                known: each for known, each in self._series.items() if now - each.seen_at <= GAP_S
+            }
+            self._series[key] = _Series(now, now)
+        if series and series.omitted:
+            record.msg = f"{record.msg} ({series.omitted} repeats were omitted)"
+        return True
+
+
+@contextmanager
+def without_repeats() -> Iterator[None]:
+    """Filter the root logger's handlers within this context."""
+    filters = {handler: RepeatFilter() for handler in logging.getLogger().handlers}
+    for handler, each in filters.items():
+        handler.addFilter(each)
+    try:
+        yield
+    finally:
+        for handler, each in filters.items():
+            handler.removeFilter(each)

@@ -1,6 +1,10 @@
 """Format sizes, durations and lists for people."""
 
+import re
 from collections.abc import Sequence
+from datetime import datetime
+
+# JOINED units
 
 SIZE_UNITS = ((1e15, "PB"), (1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
 TIME_UNITS = ((86400, "days"), (3600, "h"), (60, "min"), (1, "s"))
@@ -37,3 +41,33 @@ def first_names(names: Sequence[str], count: int) -> str:
 
 def _significant(value: float, digits: int) -> float:
     return float(f"{value:.{digits}g}")
+
+
+# JOINED times
+# Parse Slurm durations and timestamps.
+
+_FORMS = (
+    re.compile(r"(?:(?P<days>\d+)-)?(?P<hours>\d+):(?P<minutes>\d+):(?P<seconds>\d+)"),
+    re.compile(r"(?P<days>\d+)-(?P<hours>\d+)(?::(?P<minutes>\d+))?"),
+    re.compile(r"(?P<minutes>\d+)(?::(?P<seconds>\d+))?"),
+)
+_IN_SECONDS = {"days": 86400, "hours": 3600, "minutes": 60, "seconds": 1}
+
+
+def seconds(text: str) -> int | None:
+    """Parse D-HH:MM:SS, D-HH:MM, D-HH, HH:MM:SS, MM:SS or MM (sbatch(1), --time); None for anything else."""
+    for form in _FORMS:
+        if found := form.fullmatch(text):
+            return sum(int(number or 0) * _IN_SECONDS[unit] for unit, number in found.groupdict().items())
+    return None
+
+
+def epoch_seconds(text: str) -> float | None:
+    """Parse ``2026-03-01T18:00:00`` (local time unless a zone is given) or epoch seconds; None if invalid."""
+    text = text.strip()
+    if text.isascii() and text.isdigit() and len(text) > 8:  # with eight it is a date: 20260301
+        return float(text)
+    try:
+        return datetime.fromisoformat(text).timestamp()
+    except (ValueError, OverflowError, OSError):
+        return None

@@ -8,7 +8,7 @@ from benchmarks.speed_up.arms import RECIPE_SPEEDS
 from harness.settings import Settings
 from torchtitan_diloco.cli.init import draft_of
 from torchtitan_diloco.workflows.init import CLUSTER_RECIPE
-from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.init.draft import Inputs
 from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 HUB_SITES = ("jupiter", "leonardo", "lumi")

@@ -20,9 +20,8 @@ from tests.exhaustive.exchange.simulation import (
     founded,
 )
 from torchtitan_diloco.exchange.memory import DETECT_S, Boundary, Delivery, MemoryNet, MemoryTransport
+from torchtitan_diloco.exchange.peer.messages import Epoch, Message, Transfer
 from torchtitan_diloco.exchange.peer.messages import Phase as Open
-from torchtitan_diloco.exchange.peer.messages import Transfer
-from torchtitan_diloco.exchange.peer.peer_messages import Epoch, Message
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import FragmentState, OuterState
 

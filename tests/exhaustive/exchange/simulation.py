@@ -23,7 +23,7 @@ from torchtitan_diloco.exchange.memory import (
 )
 from torchtitan_diloco.exchange.transport import Hello, LineageSuperseded
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header

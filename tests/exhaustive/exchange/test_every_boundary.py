@@ -7,7 +7,7 @@ import pytest
 
 from tests.exhaustive.exchange.fault_schedules import KINDS, Fault, Schedule
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
-from torchtitan_diloco.exchange.peer.peer_messages import Announce, Confirm
+from torchtitan_diloco.exchange.peer.messages import Announce, Confirm
 
 FRAGMENTS = (
     4  # as many as slots in a window, so that an overlap of one slot is one of a quarter of the window

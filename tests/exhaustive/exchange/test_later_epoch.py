@@ -6,8 +6,18 @@ import torch
 
 from tests.exhaustive.exchange.simulation import founded, fragments_of
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
-from torchtitan_diloco.exchange.peer.messages import Abandon, Effect, Finished, Renew, Send, Transfer
-from torchtitan_diloco.exchange.peer.peer_messages import Announce, Answer, Confirm, Epoch
+from torchtitan_diloco.exchange.peer.messages import (
+    Abandon,
+    Announce,
+    Answer,
+    Confirm,
+    Effect,
+    Epoch,
+    Finished,
+    Renew,
+    Send,
+    Transfer,
+)
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.semi_sync.compression import Compressor

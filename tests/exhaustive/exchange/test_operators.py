@@ -10,20 +10,19 @@ from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.operated import OperatedCampaign
 from tests.helpers.liveness.undoing import withdraw_only_loaded_requests
 from tests.helpers.seeds import single_seeds
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import read_ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
-from torchtitan_diloco.exchange.gloo import marker, membership, overtakings, start_rule, starter
-from torchtitan_diloco.exchange.gloo.place import place_of
-from torchtitan_diloco.net.mark_queries import standing_end
-from torchtitan_diloco.observe.publishers import IslandPublisher
+from torchtitan_diloco.exchange.gloo import marker, membership, restart_files, start_rule, starter
+from torchtitan_diloco.exchange.gloo.marker import place_of
+from torchtitan_diloco.net.mark_status import standing_end
+from torchtitan_diloco.observe.milestone_command import IslandPublisher
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.outer.description import agreed_in
-from torchtitan_diloco.outer.history import amendment_requests, lineage
+from torchtitan_diloco.outer.history import in_effect, lineage
 from torchtitan_diloco.outer.history.amendments import LR, LR_SCALE, TOKENS
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect
-from torchtitan_diloco.outer.history.lineage import tokens_of
-from torchtitan_diloco.outer.history.origin import RANDOM, UNKNOWN, Origin
+from torchtitan_diloco.outer.history.lineage import RANDOM, UNKNOWN, Origin, tokens_of
 from torchtitan_diloco.semi_sync import live_config, session
 from torchtitan_diloco.semi_sync.entry import gateway
 from torchtitan_diloco.store import amendment_requests as requests
@@ -142,7 +141,7 @@ def forget_the_amendments(monkeypatch):
 def ignore_the_order_of_requests(monkeypatch):
     """The older request returned with its site, because the overtaking one had never heard of it."""
     forget_the_amendments(monkeypatch)
-    for module in (amendment_requests, live_config, requests):
+    for module in (in_effect, live_config, requests):
         monkeypatch.setattr(module, "still_wanted", lambda name, request, agreed: request)
     monkeypatch.setattr(live_config, "repairs", lambda agreed: {})
 
@@ -259,7 +258,7 @@ def test_a_site_whose_overtakings_keep_losing_waits_until_its_user_resets_the_co
         run.run(200, reason.__len__)
         return tokens(site) > before, reason[0]
 
-    for _ in range(overtakings.MOST_LOSSES):
+    for _ in range(restart_files.MOST_LOSSES):
         assert trains(large, 40)[0] and trains(small, 50)[0] and tokens(small) > tokens(large)
     has_trained, reason = trains(large, 150)
     assert not has_trained and "has stopped overtaking" in reason
@@ -270,7 +269,7 @@ def test_a_site_whose_overtakings_keep_losing_waits_until_its_user_resets_the_co
 
 def test_overtakings_that_win_are_not_counted(run):
     large, small = run.sites
-    for _ in range(overtakings.MOST_LOSSES + 1):
+    for _ in range(restart_files.MOST_LOSSES + 1):
         assert tokens(small) > tokens(large)
         reason = run.start_job(large, 250)
         run.run(200)

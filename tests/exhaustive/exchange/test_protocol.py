@@ -14,7 +14,7 @@ from tests.exhaustive.exchange.simulation import (
     single_fault,
 )
 from torchtitan_diloco.exchange.memory import Delivery
-from torchtitan_diloco.exchange.peer import transfer_plan
+from torchtitan_diloco.exchange.peer import messages
 
 
 @pytest.mark.parametrize("islands", [1, 2, 3, 5])
@@ -88,7 +88,7 @@ def test_beyond_four_islands_slices_have_owners_and_float32_keeps_its_bits(islan
     with_owners = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Delivery())
     complete(with_owners)
     assert seen == {None, "slices", "merged"}
-    monkeypatch.setattr(transfer_plan, "FEW", 99)
+    monkeypatch.setattr(messages, "FEW", 99)
     seen.clear()
     all_gathered = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Delivery())
     complete(all_gathered)

@@ -8,8 +8,8 @@ from torchtitan_diloco.net.hub_commands import RollbackRequest
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect
-from torchtitan_diloco.store.command_progress import progress_in
 from torchtitan_diloco.store.folder import MILESTONES
+from torchtitan_diloco.store.milestones import progress_in
 from torchtitan_diloco.store.rollbacks import milestone_snapshots, newest_request
 from torchtitan_diloco.workflows.run.rollback import LocalRollback
 

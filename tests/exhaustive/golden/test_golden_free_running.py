@@ -16,9 +16,9 @@ from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
-from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, Values, whole
+from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat, Values, whole
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, mean
-from torchtitan_diloco.outer.shares import Weight
+from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.semi_sync import Setup, make_method
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.semi_sync.pending import PendingSync

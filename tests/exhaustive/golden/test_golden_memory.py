@@ -12,7 +12,7 @@ from tests.golden.island import Case, Plan, paces, slots_of
 from tests.golden.memory_run import run_memory
 from tests.golden.reference import shares
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
-from torchtitan_diloco.outer.shares import weights
+from torchtitan_diloco.outer.quorum import weights
 
 # Islands that differ in steps per slot and in tokens per step; the last window is shorter (and unequal) where H is 7.
 EVERY_STEP = [Plan(1, 4, rows=2), Plan(2, 8, rows=3), Plan(3, 12, rows=1)]

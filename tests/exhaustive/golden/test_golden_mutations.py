@@ -11,7 +11,7 @@ from tests.golden.turns import Stuck
 from tests.helpers.codec_forms import by_torch
 from tests.helpers.mutations import Fault, plant
 from torchtitan_diloco.island import parameters
-from torchtitan_diloco.outer import delta, fragments, quorum, shares, slots, state
+from torchtitan_diloco.outer import delta, fragments, quorum, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
 from torchtitan_diloco.outer.optim import schedule, sgd
 from torchtitan_diloco.semi_sync import counters, loop_state, session
@@ -56,16 +56,16 @@ FAULTS = [
     Fault("a schedule that falls to nothing", schedule, "self.least + (1.0 - self.least) * left", "left", FALLING),
     Fault("lr of local SGD", sgd, "delta *= number(self.lr, delta.dtype)", "delta *= self.lr / 2", LOCAL_SGD),
     Fault("the last piece left out", state, "range(len(tiles))", "range(len(tiles) - 1)", PLAIN),
-    Fault("divisor", shares, "value / total", "value / len(raw)", PLAIN),
-    Fault("sum instead of mean", shares, "value / total", "1.0", LOCAL_SGD),
+    Fault("divisor", quorum, "value / total", "value / len(raw)", PLAIN),
+    Fault("sum instead of mean", quorum, "value / total", "1.0", LOCAL_SGD),
     Fault("weights swapped", weighted_mean, "    shares = weights_of(ordered, kind)",
           "    shares = weights_of(ordered, kind)[::-1]", PLAIN),
-    Fault("tokens instead of tokens squared over steps", shares, "tokens * tokens / steps if", "float(tokens) if",
+    Fault("tokens instead of tokens squared over steps", quorum, "tokens * tokens / steps if", "float(tokens) if",
           PLAIN),
-    Fault("steps in the wrong place", shares, "tokens * tokens / steps if", "tokens * steps if", PLAIN),
-    Fault("tokens where steps were asked for", shares, "[float(steps) for steps, _ in counts]",
+    Fault("steps in the wrong place", quorum, "tokens * tokens / steps if", "tokens * steps if", PLAIN),
+    Fault("tokens where steps were asked for", quorum, "[float(steps) for steps, _ in counts]",
           "[float(tokens) for _, tokens in counts]", Case(weight="steps")),
-    Fault("equal weights by steps", shares, "[1.0 if steps else 0.0 for steps, _ in counts]",
+    Fault("equal weights by steps", quorum, "[1.0 if steps else 0.0 for steps, _ in counts]",
           "[float(steps) for steps, _ in counts]", Case(weight="equal")),
     Fault("order of the islands", weighted_mean, "key=lambda c: c.island)", "key=lambda c: -c.island)", PLAIN),
     Fault("an island left out", weighted_mean, "for contribution in ordered], shares,",

@@ -14,7 +14,7 @@ from tests.golden.turns import Stuck
 from tests.helpers.mutations import Fault, plant
 from tests.helpers.tiers import slow
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
-from torchtitan_diloco.outer.merge import merger, slices
+from torchtitan_diloco.outer.merge import merger
 
 PLANS = [Plan(4, 13), Plan(4, 13, rows=3), Plan(4, 13, rows=1), Plan(4, 13, rows=4), Plan(4, 13, rows=5)]
 UNEVEN = [
@@ -133,10 +133,10 @@ FAULTS = [
     Fault("noise of the delta's encoding again", merger, SEED, "fragment, self._island", NOISY),
     Fault("noise of another owner", merger, SEED, "len(self._plans) + fragment, 0", NOISY),
     Fault("noise from the slice's beginning", merger, "buffers[place], result.start", "buffers[place], 0", NOISY),
-    Fault("slices cut elsewhere than between blocks", slices, "units * j // count * unit", "numel * j // count", FAILING),
-    Fault("slices put together in another order", slices, "[slices[j] for j in range(len(self.sizes))], out",
+    Fault("slices cut elsewhere than between blocks", merger, "units * j // count * unit", "numel * j // count", FAILING),
+    Fault("slices put together in another order", merger, "[slices[j] for j in range(len(self.sizes))], out",
           "[slices[j] for j in reversed(range(len(self.sizes)))], out", FAILING),
-    Fault("owners one further", slices, "(j if j in islands else", "((j + 1) % count if j in islands else", FAILING),
+    Fault("owners one further", merger, "(j if j in islands else", "((j + 1) % count if j in islands else", FAILING),
 ]  # fmt: skip
 
 

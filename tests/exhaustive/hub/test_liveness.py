@@ -12,9 +12,9 @@ from tests.helpers.liveness.undoing import withdraw_only_loaded_requests
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.hub_client import spool
 from torchtitan_diloco.hub.watches import Watches
-from torchtitan_diloco.observe.summary import stored
+from torchtitan_diloco.observe.summary import folder as stored
 from torchtitan_diloco.observe.summary.watch import judge
-from torchtitan_diloco.semi_sync.data.lease_term import LeaseTerm
+from torchtitan_diloco.semi_sync.data.leased import LeaseTerm
 
 FAULTS, FAULTS_S = 5, 60 * STEP_S
 INTERVALS, ROUND_TRIPS = 10, 20

@@ -10,10 +10,9 @@ from harness.events import events
 from harness.simulation import GBIT, Fault, Hardware, simulate
 from tests.helpers.liveness.slow_links import COARSE, INTERVAL_S, STEP_S, findings
 from tests.helpers.seeds import single_seeds
-from torchtitan_diloco.exchange.hub_client.catch_up import LogReader
-from torchtitan_diloco.hub.backlog import Backlog
+from torchtitan_diloco.exchange.hub_client.state_transfer import LogReader
 from torchtitan_diloco.hub.core import coordinator
-from torchtitan_diloco.hub.health import HubHealth
+from torchtitan_diloco.hub.health import Backlog, HubHealth
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import headline, run_status
 from torchtitan_diloco.workflows.plan.estimate import estimate

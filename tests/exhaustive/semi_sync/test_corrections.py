@@ -11,7 +11,7 @@ from harness.sites import virtual_network
 from tests.helpers import event_schema
 from tests.helpers.liveness.operated_hub import operated
 from torchtitan_diloco.config.schema.diloco import IslandConfig
-from torchtitan_diloco.net.amendments import Entry
+from torchtitan_diloco.net.hub_commands import Entry
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import alerts_of
 from torchtitan_diloco.outer.history.amendments import LR_SCALE

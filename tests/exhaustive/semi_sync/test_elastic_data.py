@@ -9,9 +9,9 @@ import pytest
 from harness.sites import virtual_network
 from tests.helpers.leasing_sites import ELASTIC, LeasingFleet, Marking, chain, early_repeats, source
 from tests.helpers.seeds import single_seeds
-from torchtitan_diloco.data.auditing.leased import committed_positions
+from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.data.auditing.history import committed_positions
 from torchtitan_diloco.data.auditing.ledger import read_ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.fault_injection import poison
 from torchtitan_diloco.outer.description import leases_of

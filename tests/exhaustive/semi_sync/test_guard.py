@@ -26,10 +26,9 @@ from tests.helpers import event_schema
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from tests.helpers.gossip import config_of, islands_of, run_all
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.guard import GuardConfig
-from torchtitan_diloco.config.schema.semi_sync import CodecConfig
+from torchtitan_diloco.config.schema.semi_sync import CodecConfig, GuardConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
-from torchtitan_diloco.hub.http.status import status_of
+from torchtitan_diloco.hub.http.routes import status_of
 from torchtitan_diloco.semi_sync import make_method
 
 USUAL = Island()

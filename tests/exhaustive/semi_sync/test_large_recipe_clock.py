@@ -6,7 +6,7 @@ import pytest
 
 from harness.events import events
 from harness.simulation import RECIPE, Fault, Hardware, simulate
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.outer.history.lineage import KEPT
 
 HOUR_S = 3600.0

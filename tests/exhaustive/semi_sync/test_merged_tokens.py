@@ -11,7 +11,7 @@ from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 
 REGRESSIONS = (
     46,  # an island resumes one step before the end, after some fragments' final slots

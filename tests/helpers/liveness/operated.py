@@ -19,22 +19,22 @@ from tests.helpers.liveness.search import Marking, with_defaults
 from tests.helpers.liveness.stored import MILESTONES, StoredSite
 from tests.helpers.liveness.undoing import Undoing
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.gloo.marker import Marker
 from torchtitan_diloco.exchange.gloo.start_rule import Action
 from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.net.hub_commands import ask_lighthouse
-from torchtitan_diloco.net.mark_keeper import MarkKeeper
+from torchtitan_diloco.net.marks import MarkKeeper
 from torchtitan_diloco.observe.milestone_command import following
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history import amendments
-from torchtitan_diloco.outer.history.bootstrap import founder_of
 from torchtitan_diloco.outer.history.in_effect import requests_of
 from torchtitan_diloco.outer.history.lineage import have_diverged, tokens_of, turn_of
+from torchtitan_diloco.outer.history.membership import founder_of
 from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.token_account import HISTORY, TokenAccount

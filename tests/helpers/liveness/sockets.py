@@ -19,10 +19,10 @@ from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.net import amendments, hub_commands
+from torchtitan_diloco.hub.storage.store import DiskPolicy
+from torchtitan_diloco.net import hub_commands
 from torchtitan_diloco.net.http.client import direct_client
 from torchtitan_diloco.net.http.tls import client_context
 
@@ -237,8 +237,8 @@ class SocketDeployment:
             return client.request(method, self._server.url + route, json=body).json()
 
     def roll_back(self):
-        if targets := self._operate("GET", hub_commands.ROUTE).get("targets"):
-            self._operate("POST", hub_commands.ROUTE, {"step": self.rng.choice(targets)["step"]})
+        if targets := self._operate("GET", hub_commands.ROLLBACK_ROUTE).get("targets"):
+            self._operate("POST", hub_commands.ROLLBACK_ROUTE, {"step": self.rng.choice(targets)["step"]})
 
     def amend(self, changes):
-        self._operate("POST", amendments.ROUTE, {"changes": changes})
+        self._operate("POST", hub_commands.AMENDMENTS_ROUTE, {"changes": changes})

@@ -9,11 +9,10 @@ from types import SimpleNamespace
 from typing import NamedTuple
 from unittest import mock
 
-from torchtitan_diloco.config.schema.milestones import MilestonesConfig
+from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.errors import RunEnded
 from torchtitan_diloco.observe import milestone_command
-from torchtitan_diloco.observe.milestone_command import MilestoneCommand, following
-from torchtitan_diloco.observe.publishers import IslandPublisher
+from torchtitan_diloco.observe.milestone_command import IslandPublisher, MilestoneCommand, following
 from torchtitan_diloco.store import rollbacks
 from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed, write_marker
 from torchtitan_diloco.store.milestones import MilestoneWriter
@@ -22,7 +21,7 @@ from torchtitan_diloco.titan.checkpoint import milestones
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 from torchtitan_diloco.titan.checkpoint.saving import Ranks
 from torchtitan_diloco.titan.checkpoint.selection import choose
-from torchtitan_diloco.util.user_command import CommandResult
+from torchtitan_diloco.util.process import CommandResult
 
 KEPT_CHECKPOINTS = 3
 MILESTONES = MilestonesConfig(command=["publish"])

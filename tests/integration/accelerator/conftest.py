@@ -9,7 +9,7 @@ import pytest
 from tests.helpers import fork_server
 from tests.simulator import build
 from torchtitan_diloco.island.accelerator import VISIBLE
-from torchtitan_diloco.workflows.run.devices import visible_gpus
+from torchtitan_diloco.workflows.run.command import visible_gpus
 from torchtitan_diloco.workflows.run.selftest.checks import Suite
 
 GPUS = visible_gpus(

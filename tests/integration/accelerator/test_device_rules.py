@@ -53,7 +53,7 @@ def on_two_ranks(simulator: dict[str, str], tmp_path: Path) -> Run:
 
 def staged_round_trips(*, fault: str) -> str:
     """Move values through both stagers, as slots and saves do. Return what went wrong, or ""."""
-    from torchtitan_diloco.island import checkpoint_staging as of_saves
+    from torchtitan_diloco.island import staging as of_saves
     from torchtitan_diloco.island import staging as of_slots
 
     if fault:

@@ -23,8 +23,7 @@ from torchtitan_diloco.workflows.run.selftest.checks import (
     Suite,
     require_learning,
 )
-from torchtitan_diloco.workflows.run.selftest.settings import own_settings
-from torchtitan_diloco.workflows.run.selftest.trial import Trial
+from torchtitan_diloco.workflows.run.selftest.trial import Trial, own_settings
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs/quickstart.toml"
 SHORT = {"training.steps": 12}

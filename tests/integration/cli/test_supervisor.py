@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import split_overrides
 from torchtitan_diloco.cli.run import parse_ranks
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import NEVER_MERGED, UNMERGED

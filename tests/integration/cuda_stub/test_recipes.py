@@ -14,8 +14,8 @@ import pytest
 from harness.real_run import REPO
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.util.versions import V04
-from torchtitan_diloco.workflows.plan.gpu_memory import RUNTIME, gpu_memory, tensor_memory
-from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.workflows.plan.links import parse_link
+from torchtitan_diloco.workflows.plan.resources import RUNTIME, gpu_memory, tensor_memory
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
 
 RECIPES = REPO / "train_configs"

@@ -15,7 +15,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, TransportConfig
 from torchtitan_diloco.errors import OtherDefaults, UserError
 from torchtitan_diloco.exchange.gossip.remote import DirectMailbox
 from torchtitan_diloco.exchange.transport import Hello
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.outer.spec import RunDefaults, Source
 
 OLD, NEW = {"semi_sync.apply": "replace"}, {"semi_sync.apply": "rebase"}
 

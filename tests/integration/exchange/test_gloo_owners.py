@@ -11,8 +11,8 @@ from tests.integration.exchange.test_gloo_transport import FRAGMENTS, SIZE, Gate
 from torchtitan_diloco.config.schema.diloco import CodecConfig, LighthouseConfig, MergeConfig
 from torchtitan_diloco.exchange.gloo import data_plane
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.outer.kernels.flat_view import Flat
-from torchtitan_diloco.outer.merge.slices import Division
+from torchtitan_diloco.outer.kernels.tiles import Flat
+from torchtitan_diloco.outer.merge.merger import Division
 from torchtitan_diloco.semi_sync.compression import Compressor
 
 ISLANDS = 5

@@ -10,7 +10,7 @@ import pytest
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.exchange.gloo.control_plane import IDLE_S, PEER_TIMEOUT_S, ControlServer, Outbox
-from torchtitan_diloco.exchange.peer.peer_messages import Ask, Message
+from torchtitan_diloco.exchange.peer.messages import Ask, Message
 from torchtitan_diloco.net.http.hedging import LINES
 from torchtitan_diloco.outer.quorum import Member
 

@@ -23,7 +23,7 @@ from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 from torchtitan_diloco.exchange.gloo.process_group import group_on
 from torchtitan_diloco.net.http.client import AcyclicClient, DirectTransport, direct_client
-from torchtitan_diloco.util import keepalive
+from torchtitan_diloco.util import network
 from torchtitan_diloco.workflows.check.preflight.gloo import Peer, _other_families
 
 SIZES = [[0, 5], [5, 0]]
@@ -48,7 +48,7 @@ def silences_s() -> dict[frozenset, float]:
 @contextmanager
 def never_silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Require that a firewall would see packets on each connection that is opened in this context, and then left idle."""
-    monkeypatch.setattr(keepalive, "IDLE_S", 1)
+    monkeypatch.setattr(network, "IDLE_S", 1)
     before = silences_s()
     yield
     time.sleep(3.5)

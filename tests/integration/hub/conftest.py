@@ -10,7 +10,7 @@ import pytest
 from harness.hub_islands import RUN
 from tests.helpers.certificates import make_certificates
 from tests.helpers.hub_secrets import SECRET
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.workers.process import WorkerEndpoint, WorkerServer
 

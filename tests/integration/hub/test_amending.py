@@ -23,9 +23,9 @@ from torchtitan_diloco.config.schema.diloco import (
     TransportConfig,
 )
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.net.amendments import RemoteAmendments
+from torchtitan_diloco.net.hub_commands import RemoteAmendments
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.store.amendment_requests import ask
 

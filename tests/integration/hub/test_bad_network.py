@@ -11,7 +11,7 @@ import torch
 from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import FAULTS, Decide, HubProxy, Request, at_random
 from torchtitan_diloco.config.schema.diloco import CodecConfig
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 
 ISLANDS, SLOTS, SIZES = 4, 100, (1000, 300)

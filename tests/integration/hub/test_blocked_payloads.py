@@ -7,7 +7,7 @@ import pytest
 
 from harness.hub_islands import HubIsland, together
 from tests.helpers.hub_proxy import REFUSED, HubProxy, Request
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 
 WAIT_S = 3.0
 

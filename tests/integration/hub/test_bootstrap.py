@@ -10,7 +10,7 @@ from harness.spool_mirror import Mirror
 from tests.integration.hub.test_spool import Quick
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.merge.weighted_mean import Merged

@@ -25,15 +25,15 @@ from torchtitan_diloco.config.schema.semi_sync import (
     OptimizerStateConfig,
     OuterConfig,
 )
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import Ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.session import Session
 from torchtitan_diloco.exchange.hub_client.slots import POLL_S
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
+from torchtitan_diloco.hub.storage.store import DiskPolicy
 from torchtitan_diloco.hub.workers.process import PoolConfig
-from torchtitan_diloco.net.amendments import RemoteAmendments
+from torchtitan_diloco.net.hub_commands import RemoteAmendments
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.semi_sync import live_config

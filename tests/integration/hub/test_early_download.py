@@ -12,8 +12,8 @@ from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.exchange.hub_client.http import HubLink
+from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member

@@ -5,7 +5,7 @@ import pytest
 from harness.hub_islands import HubIsland, together
 from tests.helpers.link_failures import Proxy
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 
 

@@ -13,8 +13,8 @@ from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import HubProxy, Request
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.core.slot import MergeJob
-from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net import chunks
 

@@ -16,7 +16,7 @@ from tests.helpers.timeouts import HANG_S, port_of, until
 from tests.helpers.webhook import webhook
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.store.milestones import milestones
+from torchtitan_diloco.store.milestones import list_milestones
 
 pytestmark = [
     pytest.mark.real_processes,
@@ -96,7 +96,7 @@ def test_a_hub_is_restored_as_the_docs_say_and_then_rolls_back(tmp_path, monkeyp
         return anchors
 
     def steps():
-        return [each.step for each in milestones(folder / "outputs" / RUN / "syncer" / "milestones")]
+        return [each.step for each in list_milestones(folder / "outputs" / RUN / "syncer" / "milestones")]
 
     def roll_back(step):
         credentials = ["--ca-file", str(folder / "ca.pem"), "--token-file", str(folder / "operator.token")]

@@ -12,7 +12,7 @@ import torch
 from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 
 ISLANDS, SIZES = 3, (1000, 300)

@@ -23,8 +23,8 @@ from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage import tensor_files
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.hub.storage.result_files import ResultFiles
+from torchtitan_diloco.hub.storage.result_log import ResultFiles
+from torchtitan_diloco.hub.storage.store import DiskPolicy
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, WorkerServer
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.state import OuterState

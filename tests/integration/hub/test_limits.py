@@ -11,7 +11,7 @@ import pytest
 from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.limits import TimeoutProtocol
+from torchtitan_diloco.hub.http.bodies import TimeoutProtocol
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.http.body import CHUNK_LIMIT
 from torchtitan_diloco.net.http.server import HEADERS_LIMIT

@@ -10,7 +10,7 @@ import pytest
 from harness.hub_islands import RUN, HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.tokens import digest

@@ -11,7 +11,7 @@ from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.setup.certificates import issue, new_authority
 

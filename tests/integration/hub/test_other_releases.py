@@ -16,7 +16,7 @@ from tests.helpers import hub_process
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.releases import unpack
 from torchtitan_diloco import __version__
-from torchtitan_diloco.store.hub_terms import stored_manifest
+from torchtitan_diloco.store.hub_state import stored_manifest
 from torchtitan_diloco.store.tape import has_bounded_leases, has_fused_rda
 
 RELEASES = {"0.3.0": "20a7717", "0.7.0": "9ec6c6a7", "0.9.0": "b2b770fb"}

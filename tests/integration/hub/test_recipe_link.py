@@ -20,7 +20,7 @@ from harness.threaded_run import ThreadIsland, serving
 from tests.helpers.hub_proxy import SharedLink
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.exchange.hub_client.catch_up import LogReader
+from torchtitan_diloco.exchange.hub_client.state_transfer import LogReader
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.net import chunks
 from torchtitan_diloco.workflows.plan.timing import TCP_EFFICIENCY, apply_s

@@ -18,7 +18,7 @@ from tests.helpers.disks import delete
 from tests.helpers.island_crash import kill
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.http import body
 

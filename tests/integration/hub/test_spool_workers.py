@@ -13,7 +13,7 @@ from tests.helpers.island_crash import kill
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.schema.diloco import CodecConfig, TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.process import PoolConfig

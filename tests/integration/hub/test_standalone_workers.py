@@ -20,21 +20,20 @@ from tests.helpers.timeouts import until
 from torchtitan_diloco.config.schema.diloco import CodecConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.hub_client.http import HubLink
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.hub.storage.store import Fenced
+from torchtitan_diloco.hub.storage.store import DiskPolicy, Fenced
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerServer
 from torchtitan_diloco.hub.workers.service import START
+from torchtitan_diloco.net.chunks import TokenBucket
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http.body import CHECKSUM
 from torchtitan_diloco.net.http.client import INCARNATION, ISLAND
 from torchtitan_diloco.net.http.client import RUN as RUN_HEADER
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
-from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tokens import read_tokens
 from torchtitan_diloco.outer.quorum import Member
 

@@ -19,9 +19,9 @@ from harness.threaded_run import serving
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import CodecConfig
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.storage.write_queue import WriteQueue
+from torchtitan_diloco.hub.storage.island_records import WriteQueue
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.spool_files import Outbox, folders

@@ -18,7 +18,7 @@ from tests.helpers.access import token_file
 from tests.helpers.certificates import HOST, make_certificates
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.net.hub_commands import RemoteRollback, RollbackRequest
 
 STEP_S, MIRROR_S = 0.5, 1.5  # a round trip takes two turns of the mirror, or about six steps

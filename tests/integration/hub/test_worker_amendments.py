@@ -5,7 +5,7 @@ from pathlib import Path
 
 from harness.hub_islands import HubIsland
 from tests.integration.hub.conftest import MakeHub
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.outer.history.amendments import LR, MOMENTUM
 

@@ -14,7 +14,7 @@ from tests.golden.hub_run import HubRun
 from tests.golden.island import Case, Plan
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.config.schema.diloco import CodecConfig
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.workers.process import PoolConfig
 

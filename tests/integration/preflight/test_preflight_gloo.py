@@ -20,8 +20,8 @@ from tests.helpers.timed_command import TimedCommand
 from tests.helpers.timeouts import port_of
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.workflows.check.preflight import network
-from torchtitan_diloco.workflows.check.preflight.pair import ProbeListener
+from torchtitan_diloco.workflows.check.preflight import purposes
+from torchtitan_diloco.workflows.check.preflight.gloo import ProbeListener
 
 pytestmark = pytest.mark.timed
 
@@ -179,7 +179,7 @@ def test_what_does_not_come_in_is_named_though_everything_goes_out(
     tmp_path: Path, lighthouse_port: int, comes: tuple[str, ...]
 ) -> None:
     """Island 1 says that it dials; of that only some arrives here."""
-    from torchtitan_diloco.workflows.check.preflight.pair import greet
+    from torchtitan_diloco.workflows.check.preflight.gloo import greet
 
     post = ProbeListener(HOSTS[1], 0, "trial", 1)
     post.dials_until = time.monotonic() + 60
@@ -259,11 +259,11 @@ def test_between_two_machines_whose_link_drops_everything(tmp_path: Path) -> Non
 
 def test_a_name_server_that_does_not_answer_holds_up_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: time.sleep(30))
-    monkeypatch.setattr(network, "LIMIT_S", 1.0)
+    monkeypatch.setattr(purposes, "LIMIT_S", 1.0)
     config = RunConfig()
     config.lighthouse.address, config.semi_sync.num_islands = "http://lighthouse.test:29510", 2
     began = time.monotonic()
-    rows = network.network_rows(config, config)
+    rows = purposes.network_rows(config, config)
     assert time.monotonic() - began < 3
     assert [(row.name, row.outcome) for row in rows] == [("Lighthouse", "fail"), ("own address", "fail")]
     assert "check DNS" in rows[1].remedy

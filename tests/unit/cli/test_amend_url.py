@@ -10,7 +10,7 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.net.amendments import RemoteAmendments
+from torchtitan_diloco.net.hub_commands import RemoteAmendments
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.tokens import digest
 from torchtitan_diloco.outer.history.amendments import LR_SCALE

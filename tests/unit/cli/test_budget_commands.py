@@ -8,10 +8,8 @@ from torchtitan_diloco.cli import amend, plan, validate
 from torchtitan_diloco.config.load import agreement, load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.model import IslandReport, Merge, Run, Summary
-from torchtitan_diloco.observe.views.prometheus import metrics_of
-from torchtitan_diloco.observe.views.status import headline, run_status
-from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder, run_record
-from torchtitan_diloco.workflows.run.resume import Plan, decide
+from torchtitan_diloco.observe.views.status import headline, metrics_of, run_status
+from torchtitan_diloco.workflows.run.folder import DataIdentity, Plan, RunFolder, decide, run_record
 
 SMALL_FAST_ISLAND = """
 [model]

@@ -19,7 +19,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.store.events import INCARNATION
-from torchtitan_diloco.workflows.check import checks, findings
+from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.preflight.rows import Probe, look
 from torchtitan_diloco.workflows.run import launch
 
@@ -136,13 +136,13 @@ def test_only_rank_0_checks(monkeypatch, capsys):
 
 def test_a_check_that_fails_or_hangs_stops_no_job(monkeypatch):
     resolved = written()
-    monkeypatch.setattr(checks, "document_warnings", lambda view: 1 / 0)
+    monkeypatch.setattr(findings, "document_warnings", lambda view: 1 / 0)
     (found,) = findings.check(resolved, findings.TRAINER)
     assert found.severity == "warning" and "ZeroDivisionError" in found
     with pytest.raises(ZeroDivisionError):
         findings.check(resolved)
     released = threading.Event()
-    monkeypatch.setattr(checks, "ALL", [lambda run: released.wait(HANG_S) and ()])
+    monkeypatch.setattr(findings, "ALL", [lambda run: released.wait(HANG_S) and ()])
     (found,) = findings.check(resolved, findings.TRAINER, limit_s=0.01)
     released.set()
     assert found.severity == "note" and "did not finish" in found
@@ -221,7 +221,7 @@ def test_the_trainer_and_a_program_that_builds_its_own_each_warn_once(monkeypatc
         "torchtitan_diloco.config.validation.warnings.graphs_off_note", lambda config: "no graphs"
     )
     monkeypatch.setattr(configure, "graphs_off_note", lambda config: "no graphs")
-    for module in (checks, configure):
+    for module in (findings, configure):
         monkeypatch.setattr(module, "document_warnings", lambda view: ["odd documents"])
     with tiny.single_rank():
         with pytest.raises(SystemExit, match=r"^0$"):
@@ -274,7 +274,7 @@ def with_raw_text():
 def verdicts(monkeypatch, capsys):
     """Return a function that gives the exit code and the output of each command that leads to training."""
     monkeypatch.setattr(findings, "probe", PROBE)
-    monkeypatch.setattr(findings, "LOGIN_NODE", replace(findings.LOGIN_NODE, probes=(checks.places,)))
+    monkeypatch.setattr(findings, "LOGIN_NODE", replace(findings.LOGIN_NODE, probes=(findings.places,)))
     monkeypatch.setattr(preflight, "show", preflight.tell)  # the table would fold the messages
     monkeypatch.setattr(slurm, "start", lambda *arguments: None)
     monkeypatch.setattr(findings, "SUBMIT", replace(findings.SUBMIT, may_import_torch=False))

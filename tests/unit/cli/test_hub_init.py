@@ -12,7 +12,7 @@ import pytest
 
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import agreement, load_config
-from torchtitan_diloco.hub.setup import unit
+from torchtitan_diloco.hub.setup import host_scripts
 from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.net.http.tls import check_certificate
 from torchtitan_diloco.net.tokens import require_files
@@ -260,7 +260,7 @@ def test_the_unit_gets_rclones_variables_from_a_private_file(monkeypatch, capsys
     }
     for name, value in values.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(unit, "has_systemd", lambda: True)
+    monkeypatch.setattr(host_scripts, "has_systemd", lambda: True)
     assert hub("init run.toml") == 0
     assert [name for name, data in contents().items() if b"SECRET" in data] == ["diloco-hub-run.env"]
     # systemd.exec(5) gives double quotes in that file the meaning that they have in a POSIX shell.
@@ -285,9 +285,9 @@ def test_port_443_without_the_privilege_gets_a_remedy():
     if not shutil.which("unshare") or subprocess.run([*unprivileged, "true"], capture_output=True).returncode:
         pytest.skip("a network namespace needs root, unshare and setpriv")
     edit("29520", "443")
-    script = "from torchtitan_diloco import cli; from torchtitan_diloco.util import listening; cli.dispatch(['hub', 'init', 'run.toml'])"
+    script = "from torchtitan_diloco import cli; from torchtitan_diloco.util import network as listening; cli.dispatch(['hub', 'init', 'run.toml'])"
     script += "; listening.bind('127.0.0.1', 443)"
-    environment = {**os.environ, "PYTHONPATH": str(Path(unit.__file__).parents[3])}
+    environment = {**os.environ, "PYTHONPATH": str(Path(host_scripts.__file__).parents[3])}
     done = subprocess.run(
         [*unprivileged, sys.executable, "-c", script], env=environment, capture_output=True, text=True
     )

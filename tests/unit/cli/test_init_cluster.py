@@ -20,8 +20,7 @@ from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 from torchtitan_diloco.slurm.sites.profiles import site_names
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.init.cluster import contents
-from torchtitan_diloco.workflows.init.draft import Draft
-from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 
 WAN = "--wan 1Gbit,25ms"
 USERS_PATHS = re.compile(r"assets/hf/|data/corpus-|is a placeholder")

@@ -19,11 +19,11 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import recipes
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.validation.tuning import interval_notes
-from torchtitan_diloco.data.reading.run_sources import open_sources
-from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
+from torchtitan_diloco.config.validation.warnings import interval_notes
+from torchtitan_diloco.data.reading.samples import open_sources
+from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.init import memory
+from torchtitan_diloco.workflows.init import model
 
 with gzip.open(resolve("bundled:kjv"), "rt") as bible:
     ENGLISH = bible.read(4000)
@@ -172,7 +172,7 @@ def test_a_tokenizer_for_another_language_gets_a_warning(capsys):
 
 @pytest.mark.parametrize("per_fragment, fragments", [(2e7, 1), (3e6, 3), (1e3, 10)])
 def test_a_large_pretrained_model_is_synced_in_fragments(per_fragment, fragments, monkeypatch):
-    monkeypatch.setattr(memory, "PARAMETERS_PER_FRAGMENT", per_fragment)  # the model has 8.7M
+    monkeypatch.setattr(model, "PARAMETERS_PER_FRAGMENT", per_fragment)  # the model has 8.7M
     assert init("--text", "notes.txt", "--model", "base").semi_sync.fragments == fragments
     assert warnings() == []
 
@@ -180,7 +180,7 @@ def test_a_large_pretrained_model_is_synced_in_fragments(per_fragment, fragments
 @pytest.mark.ci
 @pytest.mark.parametrize("recipe", SMALL_RECIPES)
 def test_the_chosen_fragments_suit_every_recipe(recipe, monkeypatch):
-    monkeypatch.setattr(memory, "PARAMETERS_PER_FRAGMENT", 1e3)
+    monkeypatch.setattr(model, "PARAMETERS_PER_FRAGMENT", 1e3)
     sync = init(recipe, "--text", "notes.txt", "--model", "base").semi_sync
     assert (sync.fragments > 1) == sync.traits.shared_anchor
 

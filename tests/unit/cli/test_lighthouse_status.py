@@ -11,8 +11,7 @@ from msgspec.structs import replace
 from harness.event_logs import EventLog
 from harness.ports import free_port
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.net.mark_keeper import MarkKeeper
-from torchtitan_diloco.net.marks import Mark, name_digest, spell
+from torchtitan_diloco.net.marks import Mark, MarkKeeper, name_digest, spell
 from torchtitan_diloco.store.events import Trace
 
 RUN = """

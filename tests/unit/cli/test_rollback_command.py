@@ -13,16 +13,22 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.hub_commands import Target
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
-from torchtitan_diloco.outer.history.amendment_requests import new_request_id
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
+from torchtitan_diloco.outer.history.in_effect import new_request_id
 from torchtitan_diloco.outer.history.rollback import Rollback
-from torchtitan_diloco.semi_sync.entry.rollback import RollbackRequests
+from torchtitan_diloco.semi_sync.entry.histories import RollbackRequests
 from torchtitan_diloco.store.amendment_requests import ask, asked, note_offered, withdraw_undone
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.outer_state import OuterParts
-from torchtitan_diloco.store.rollback_requests import News, store_news
-from torchtitan_diloco.store.rollbacks import discard, newest_request, request_for_load_step, snapshots
+from torchtitan_diloco.store.rollbacks import (
+    News,
+    discard,
+    newest_request,
+    request_for_load_step,
+    snapshots,
+    store_news,
+)
 from torchtitan_diloco.workflows.export.checkpoints import newest
 
 

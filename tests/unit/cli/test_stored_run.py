@@ -21,7 +21,7 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.checks import option_problems
-from torchtitan_diloco.net import run_terms
+from torchtitan_diloco.net import hub_commands
 from torchtitan_diloco.slurm import client
 
 pytestmark = pytest.mark.ci
@@ -248,7 +248,7 @@ def test_a_table_that_is_added_at_a_site_names_the_missing_key(command):
 def test_a_hub_that_is_silent_or_refuses_the_token_stops_no_site(command, monkeypatch):
     Path("island.token").write_text("0" * 32)
     assert "refuses island 0: the hub does not know this token" in command(SUBMIT)
-    monkeypatch.setattr(run_terms, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(hub_commands, "TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         edit("transport.urls", [f"https://127.0.0.1:{silent.getsockname()[1]}"])
         assert "was not compared with the hub's run" in command(SUBMIT)

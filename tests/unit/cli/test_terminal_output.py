@@ -11,7 +11,7 @@ import pytest
 
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import recipes
-from torchtitan_diloco.cli.wrapping import wrap
+from torchtitan_diloco.cli.stdio import wrap
 
 
 @pytest.fixture(autouse=True)

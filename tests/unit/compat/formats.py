@@ -19,7 +19,7 @@ from torchtitan_diloco.cli import run
 from torchtitan_diloco.hub.storage.result_log import ResultLog
 from torchtitan_diloco.island.fault_injection import poison
 from torchtitan_diloco.observe.reading import EventTail
-from torchtitan_diloco.observe.summary.stored import load_reports
+from torchtitan_diloco.observe.summary.folder import load_reports
 from torchtitan_diloco.observe.wandb_run import WandbWriter
 from torchtitan_diloco.slurm import compile_cache
 from torchtitan_diloco.store.outer_state import read_outer

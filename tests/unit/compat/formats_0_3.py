@@ -12,17 +12,17 @@ import msgspec
 
 from tests.unit.compat import formats, scenario
 from torchtitan_diloco.cli import dispatch, sweep
-from torchtitan_diloco.hub.storage.gossip_progress import GossipProgress
+from torchtitan_diloco.hub.storage.island_records import GossipProgress
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.island import frozen
+from torchtitan_diloco.island import parameters
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.observe.summary.stored import load_hub_report
+from torchtitan_diloco.observe.summary.folder import load_hub_report
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedProgress
 from torchtitan_diloco.store.events import Trace
-from torchtitan_diloco.store.milestones import milestones
+from torchtitan_diloco.store.milestones import list_milestones
 from torchtitan_diloco.store.outer_state import read_outer
-from torchtitan_diloco.store.rollback_requests import requested_rollbacks
+from torchtitan_diloco.store.rollbacks import requested_rollbacks
 
 _STOPPED = "--training.steps 16 --checkpoint.interval 100 --milestones.interval 8"
 RUNS = {
@@ -83,7 +83,9 @@ def resume_sparse() -> dict[str, Any]:
 
 
 def later_checkpoints() -> dict[str, Any]:
-    exchanged = {name: frozen.were_exchanged(Path(f"outputs/{name}/island-0/checkpoint")) for name in RUNS}
+    exchanged = {
+        name: parameters.were_exchanged(Path(f"outputs/{name}/island-0/checkpoint")) for name in RUNS
+    }
     return formats.outer_checkpoints(RUNS) | {"frozen parameters were exchanged": exchanged}
 
 
@@ -99,7 +101,7 @@ def stored_milestones() -> dict[str, Any]:
     """The islands' and the hubs' milestones as commands read them, and the hubs' as a rollback does."""
     found = {}
     for folder in sorted(Path("outputs").glob("**/milestones")):
-        for milestone in milestones(folder):
+        for milestone in list_milestones(folder):
             description, tensors = milestone.load()
             values = [description, {name: scenario.sample(tensor) for name, tensor in tensors.items()}]
             if milestone.hub:

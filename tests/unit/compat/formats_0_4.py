@@ -18,14 +18,14 @@ import torch
 from tests.unit.compat import formats, scenario
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
+from torchtitan_diloco.config.schema.monitoring import AlertsConfig
 from torchtitan_diloco.config.stored_defaults import trained_config
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.alerts import AlertPush
 from torchtitan_diloco.net.tokens import read_token, read_token_table
-from torchtitan_diloco.observe.metric_history import MetricHistory
-from torchtitan_diloco.observe.summary.stored import load_hub_state
-from torchtitan_diloco.slurm import progress
+from torchtitan_diloco.observe.summary.folder import load_hub_state
+from torchtitan_diloco.observe.wandb_run import MetricHistory
+from torchtitan_diloco.slurm import restarts
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.store.tape import has_fused_rda, read_script, read_tape
@@ -121,8 +121,8 @@ def _store_small_files() -> None:
     with contextlib.closing(MetricHistory(Path("wandb.jsonl"))) as history:
         for step, metrics in [(1, {"loss": 3.5}), (2, {"loss": 3.25}), (2, {"validation/loss": 3.0})]:
             history.add(metrics, step)
-    for words in [(4, 100), (8, 101), (8, 102), (progress.WAITED, 102, 600, progress.HUB), (8, 102)]:
-        progress.record(Path(), *words)
+    for words in [(4, 100), (8, 101), (8, 102), (restarts.WAITED, 102, 600, restarts.HUB), (8, 102)]:
+        restarts.record(Path(), *words)
     Path("record.bin").write_bytes(ModelRecord.read(scenario.CHECKPOINT, {}, "RUN").pack())
     Path("hub").mkdir()
     with contextlib.chdir("hub"):
@@ -207,7 +207,7 @@ def metric_history() -> dict[int, Any]:
 
 
 def job_starts() -> dict[str, Any]:
-    return asdict(progress.read_progress(Path("starts"), scenario.CHECKPOINT.parent, "102"))
+    return asdict(restarts.read_progress(Path("starts"), scenario.CHECKPOINT.parent, "102"))
 
 
 def site_folders() -> dict[str, Any]:

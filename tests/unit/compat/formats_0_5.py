@@ -14,7 +14,7 @@ from tests.unit.compat import formats, scenario
 from torchtitan_diloco.config.schema.run import DataSource
 from torchtitan_diloco.data.reading.samples import source_digest
 from torchtitan_diloco.observe.reading import HUB, read_state
-from torchtitan_diloco.slurm import progress
+from torchtitan_diloco.slurm import restarts
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.model_record import BOS, ModelRecord
 
@@ -61,8 +61,8 @@ def store() -> None:
     with contextlib.closing(Trace(Path("waited"), 0, "102-1")) as trace:
         trace.cause = HUB
         trace.state("resume", "the hub is down", "never merged")
-    for words in [(8, 102), (progress.WAITED, 102, 0, HUB, 7)]:
-        progress.record(Path("waited"), *words)
+    for words in [(8, 102), (restarts.WAITED, 102, 0, HUB, 7)]:
+        restarts.record(Path("waited"), *words)
 
 
 def resume_runs_of_0_5() -> dict[str, Any]:
@@ -96,7 +96,7 @@ def token_digests() -> dict[str, str]:
 
 
 def wait_for_the_hub() -> dict[str, Any]:
-    waits = progress.read_progress(Path("waited/starts"), scenario.CHECKPOINT.parent, "102")
+    waits = restarts.read_progress(Path("waited/starts"), scenario.CHECKPOINT.parent, "102")
     return {"state": asdict(read_state(Path("waited"))), "starts": asdict(waits)}
 
 

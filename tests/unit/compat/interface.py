@@ -17,7 +17,7 @@ from starlette.routing import Route
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.fields import Kind, kinds
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.reports import Reports

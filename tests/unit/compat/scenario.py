@@ -20,9 +20,9 @@ import torch
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.corpus import Corpus
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.store import FileStore

@@ -12,7 +12,7 @@ from tests.unit.compat import clusters
 from tests.unit.compat.interface import RELEASED, plain, recorded
 from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.store.folder import IslandPaths
 
 RUNS = [(release, name) for release in ("b2b770fb",) for name in recorded(release, "clusters")]

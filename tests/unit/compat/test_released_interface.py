@@ -25,8 +25,7 @@ from tests.unit.compat.interface import (
 )
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.outer.registry import is_known
-from torchtitan_diloco.slurm.sites.profiles import site_names
-from torchtitan_diloco.slurm.sites.schema import Site
+from torchtitan_diloco.slurm.sites.profiles import Site, site_names
 from torchtitan_diloco.train import import_trainer
 
 RELEASE = RELEASES[-1]

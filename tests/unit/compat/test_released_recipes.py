@@ -12,13 +12,13 @@ from torchtitan_diloco import api
 from torchtitan_diloco.cli import init
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.parsing.islands import island_configs
+from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.fields import as_data, items
 from torchtitan_diloco.config.validation import consistency
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
 from torchtitan_diloco.outer.history.amendments import differences
-from torchtitan_diloco.store.migrations.defaults import defaults_of
-from torchtitan_diloco.workflows.init import length
+from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.store.migrations.settings import defaults_of
+from torchtitan_diloco.workflows.init import text
 
 WITH_API = RELEASES[5:]
 FROZEN = RELEASES[6:]
@@ -102,7 +102,7 @@ def test_init_keeps_the_files_that_a_release_wrote(release: str, monkeypatch: py
     calls: dict[Path, dict[str, Any]] = {file: {"recipe": file.stem} for file in unpack(release)}
     calls[Path("notes.toml")] = {"text": "notes.txt"}
     # Let this release choose another length, and train another tokenizer.
-    monkeypatch.setattr(length, "fit_length", lambda *_, **__: None)
+    monkeypatch.setattr(text, "fit_length", lambda *_, **__: None)
     Path("notes.txt").write_text(Path("notes.txt").read_text().replace("square", "power"))
     before = {file: file.read_bytes() for file in Path().rglob("*") if file.is_file()}
     for file, arguments in calls.items():

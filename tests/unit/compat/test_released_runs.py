@@ -29,9 +29,8 @@ from torchtitan_diloco.semi_sync.base import register_semi_sync
 from torchtitan_diloco.store.migrations.settings import migrate_terms
 from torchtitan_diloco.store.milestones import holds_final_model
 from torchtitan_diloco.workflows.check.stored_run import run_findings
-from torchtitan_diloco.workflows.run.folder import RunFolder
+from torchtitan_diloco.workflows.run.folder import Plan, RunFolder, decide, require_same_data
 from torchtitan_diloco.workflows.run.launch import prepare_data
-from torchtitan_diloco.workflows.run.resume import Plan, decide, require_same_data
 
 TRAINING_TOLERANCE = 3e-3
 """Kernels round differently from one processor to another. One inner step moves a parameter by about 2e-2."""

@@ -11,9 +11,9 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
 from torchtitan_diloco.config.schema.fields import get, keys, put
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.config_timeouts import timeouts
 from torchtitan_diloco.config.validation.consistency import agreement, lockstep_agreement
 from torchtitan_diloco.config.validation.rules import broken_relations
+from torchtitan_diloco.config.validation.timeouts import timeouts
 from torchtitan_diloco.errors import UserError
 
 REPO = Path(__file__).parents[3]

@@ -16,8 +16,13 @@ from hypothesis import strategies as st
 
 from tests.helpers.config_values import toml_values
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config, to_toml
-from torchtitan_diloco.config.parsing.deferred import depends_on_others
-from torchtitan_diloco.config.parsing.titan_02 import HARMLESS, MOVED, NAME_MODULES, SAME_AS
+from torchtitan_diloco.config.parsing.titan_02 import (
+    HARMLESS,
+    MOVED,
+    NAME_MODULES,
+    SAME_AS,
+    depends_on_others,
+)
 from torchtitan_diloco.config.schema.fields import get, keys, sections
 
 FILES = sorted((Path(__file__).parent / "v02").glob("*.toml"))

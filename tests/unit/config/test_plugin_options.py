@@ -8,7 +8,7 @@ import pytest
 from tests.helpers.plugins import FILES, REPO, scratch_packages
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import ConfigError, agreement, load_config, to_toml
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.outer.registry import EXTENSIBLE, OUTER, TRANSPORT
 from torchtitan_diloco.workflows.plan import resources
 from torchtitan_diloco.workflows.run.sweep.grid import read_arms

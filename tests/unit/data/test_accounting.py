@@ -11,7 +11,7 @@ from tests.helpers.schedules import Feed, Sample, Schedule, source
 from torchtitan_diloco.data.auditing.audit import Account, Report, audit
 from torchtitan_diloco.data.auditing.ledger import Ledger, read_ledger, read_reading
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
-from torchtitan_diloco.exchange.peer.peer_messages import Confirm
+from torchtitan_diloco.exchange.peer.messages import Confirm
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.store.folder import IslandPaths

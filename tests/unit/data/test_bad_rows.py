@@ -12,8 +12,8 @@ import pytest
 from torchtitan_diloco import cli
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.preparing import prepare as prepare_module
-from torchtitan_diloco.data.preparing.chunks import cut
 from torchtitan_diloco.data.preparing.documents import DocumentReader
+from torchtitan_diloco.data.preparing.sources import cut
 from torchtitan_diloco.errors import UserError
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.helpers.megatron import write_megatron
-from torchtitan_diloco.data.reading.carry_over import SampleOrder, carry_over, text_identity
+from torchtitan_diloco.data.reading.branches import SampleOrder, carry_over, text_identity
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.reading.walk import Walk
 

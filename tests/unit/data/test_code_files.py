@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.divided_corpora import TOKENIZER, command, prepare_share
-from torchtitan_diloco.config.corpus_names import auto_ending
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import DataSource
+from torchtitan_diloco.config.tokenizer import auto_ending
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.preparing import prepare as prepare_module
 from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.data.reading.run_sources import open_sources
+from torchtitan_diloco.data.reading.samples import open_sources
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.store.migrations.defaults import defaults_of
+from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.store.migrations.settings import defaults_of
 
 CODE = "import math\n\n\nclass Shape:\n    sides = {}\n\n    def area(self):\n        return math.pi\n"
 FILES, PARAGRAPHS = 6, 3

@@ -21,7 +21,7 @@ from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.auditing.audit import Account, audit
 from torchtitan_diloco.data.divided.index import INDEX, SHARDS, Division, File, load_division, part_folder
 from torchtitan_diloco.data.preparing import writer
-from torchtitan_diloco.data.reading.carry_over import SampleOrder, carry_over, described
+from torchtitan_diloco.data.reading.branches import SampleOrder, carry_over, described
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.data.reading.streams import Part, Picks, Source, ids_of

@@ -11,8 +11,7 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.data.preparing import parsers
 from torchtitan_diloco.data.preparing import prepare as prepare_module
 from torchtitan_diloco.data.preparing.documents import DocumentReader
-from torchtitan_diloco.data.preparing.encoding import Encoder
-from torchtitan_diloco.data.preparing.packing import Continuation
+from torchtitan_diloco.data.preparing.packing import Continuation, Encoder
 from torchtitan_diloco.data.preparing.prepare import prepare
 
 

@@ -8,7 +8,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.outer.identity import HELD_OUT_FROM
+from torchtitan_diloco.outer.spec import HELD_OUT_FROM
 from torchtitan_diloco.store.model_record import ModelRecord
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from tests.helpers.schedules import Feed, source
 from torchtitan_diloco.data.auditing import history
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import Ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.semi_sync.data.assignment import DataAssignment
 

@@ -16,7 +16,7 @@ import pytest
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.preparing import inputs, parsers
+from torchtitan_diloco.data.preparing import parsers, sources
 from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
@@ -191,7 +191,7 @@ def test_a_corpus_that_holds_an_evaluation_file_stays_usable(shards: str) -> Non
     for name in ("test_pilots.jsonl", "web.val.jsonl"):
         Path("shards", name).write_bytes(JSONL)
     with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(inputs, "_EVALUATION", re.compile("$^"))
+        earlier_release.setattr(sources, "_EVALUATION", re.compile("$^"))
         digest = ensure_prepared("out", "shards", TOKENIZER, 8).digest
     assert ensure_prepared("out", "shards", TOKENIZER, 8).digest == digest
     Path("shards/web.val.jsonl").unlink()

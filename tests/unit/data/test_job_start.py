@@ -12,9 +12,8 @@ from tests.helpers.megatron import some_documents, write_megatron
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data import stamp
-from torchtitan_diloco.data.corpus import Corpus
-from torchtitan_diloco.data.mapping import map_file
-from torchtitan_diloco.data.preparing import compatibility, writer
+from torchtitan_diloco.data.corpus import Corpus, map_file
+from torchtitan_diloco.data.preparing import sources, writer
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.samples import is_verified, open_samples
 from torchtitan_diloco.data.tokens import source
@@ -30,7 +29,7 @@ def corpus(text_file: Path, tokenizer_dir: Path, tmp_path: Path) -> Path:
 
 
 def forbid_scans(monkeypatch: pytest.MonkeyPatch) -> None:
-    scans = (stamp, "verify"), (source, "scan"), (compatibility, "sha256_file"), (Corpus, "_scan")
+    scans = (stamp, "verify"), (source, "scan"), (sources, "sha256_file"), (Corpus, "_scan")
     for owner, name in scans:
         monkeypatch.setattr(owner, name, lambda *_, **__: pytest.fail("the job scanned the data"))
 

@@ -15,13 +15,12 @@ from datasets import Dataset
 
 from tests.helpers.documents import numbered_documents
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.data.preparing import chunks as chunks_module
 from torchtitan_diloco.data.preparing import prepare as prepare_module
-from torchtitan_diloco.data.preparing.chunks import cut
+from torchtitan_diloco.data.preparing import sources as chunks_module
 from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.parts import Parts
 from torchtitan_diloco.data.preparing.prepare import prepare, verify
-from torchtitan_diloco.data.preparing.sources import Sources
+from torchtitan_diloco.data.preparing.sources import Sources, cut
 from torchtitan_diloco.errors import UserError
 
 DOCUMENTS = [f"{text}\nw5 w6" if i % 3 == 0 else text for i, text in enumerate(numbered_documents(300))]
@@ -97,7 +96,7 @@ def test_a_table_without_text_is_refused(tokenizer_dir: Path, tmp_path: Path) ->
 
 SLOW = """
 import sys, time
-from torchtitan_diloco.data.preparing import chunks
+from torchtitan_diloco.data.preparing import sources as chunks
 from torchtitan_diloco.data.preparing import parts
 from torchtitan_diloco.data.preparing import prepare
 prepare.CHUNK_BYTES = 500

@@ -22,8 +22,8 @@ import pytest
 
 from tests.helpers.documents import numbered_documents
 from torchtitan_diloco.data.corpus import Corpus
-from torchtitan_diloco.data.preparing import compatibility, sources
 from torchtitan_diloco.data.preparing import prepare as prepare_module
+from torchtitan_diloco.data.preparing import sources
 from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare, verify
 from torchtitan_diloco.errors import UserError
 
@@ -286,7 +286,7 @@ def test_a_source_edited_at_its_size_is_another_and_is_hashed_once(
     made = ensure_prepared(tmp_path / "corpus", str(text_file), tokenizer_dir, SEQ_LEN)
     assert ensure_prepared(tmp_path / "corpus", str(text_file), tokenizer_dir, SEQ_LEN) == made
     with monkeypatch.context() as patch:
-        patch.setattr(compatibility, "sha256_file", None)  # calling it would fail
+        patch.setattr(sources, "sha256_file", None)  # calling it would fail
         assert ensure_prepared(tmp_path / "corpus", str(text_file), tokenizer_dir, SEQ_LEN) == made
     text_file.write_text(text_file.read_text().replace("w5", "w6", 1))
     os.utime(text_file, ns=(1, 1))

@@ -7,12 +7,9 @@ import numpy as np
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.data.joined import read_mixed
-from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
-from torchtitan_diloco.data.reading.read_ahead import ReadAhead
+from torchtitan_diloco.data.corpus import Sequences, read_mixed
 from torchtitan_diloco.data.reading.streams import Source
-from torchtitan_diloco.data.reading.walk import Walk
+from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
 from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.outer.samples.leases import END, LeaseName
 

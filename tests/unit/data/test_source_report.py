@@ -14,8 +14,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.framing import IGNORED, reframed, trains_with_bos
-from torchtitan_diloco.data.reading.run_sources import open_sources
-from torchtitan_diloco.data.reading.samples import open_samples
+from torchtitan_diloco.data.reading.samples import open_samples, open_sources
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.check.inputs import overlap_warnings
 from torchtitan_diloco.workflows.plan.shares import estimated_island_tokens, source_uses

@@ -12,8 +12,8 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.data.reading.source_weights import known_weights
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.store.migrations.defaults import defaults_of
+from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 
 SEQ_LEN = 8

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.helpers.schedules import source
-from torchtitan_diloco.data.reading.mixture import Mixture
+from torchtitan_diloco.data.reading.streams import Mixture
 from torchtitan_diloco.outer.quorum import Header, select_participants
 from torchtitan_diloco.outer.samples.assignment import (
     compact,

@@ -17,10 +17,10 @@ from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data import stamp
 from torchtitan_diloco.data.manifest import sha256_file
-from torchtitan_diloco.data.reading.carry_over import text_identity
+from torchtitan_diloco.data.reading.branches import text_identity
 from torchtitan_diloco.data.reading.held_out import source_names
 from torchtitan_diloco.data.reading.samples import is_verified, open_samples, require_embeddings
-from torchtitan_diloco.data.tokens import file_list, source, vocabulary
+from torchtitan_diloco.data.tokens import reader, source
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.workflows.init.transfer import Files
 
@@ -161,14 +161,14 @@ def test_a_copy_is_compared_with_the_file_list(tmp_path, opened, capsys, selecti
 
 
 def test_the_list_of_a_read_only_folder_is_kept_in_the_cache(tmp_path, opened, monkeypatch):
-    paths, write = write_folder(tmp_path / "web", "olmo"), file_list.write_whole
+    paths, write = write_folder(tmp_path / "web", "olmo"), source.write_whole
 
     def refusing(path, pieces):
         if path.parent == tmp_path / "web":
             raise PermissionError
         write(path, pieces)
 
-    monkeypatch.setattr(file_list, "write_whole", refusing)
+    monkeypatch.setattr(source, "write_whole", refusing)
     opened(tmp_path / "web")
     paths[0].unlink()
     with pytest.raises(Absent, match=r"lacks part-0\.npy"):
@@ -274,8 +274,8 @@ def test_a_file_that_shrinks_during_the_run_is_named(tmp_path, opened):
 
 
 def test_the_tokenizer_is_loaded_once_until_it_changes(tmp_path, make_tokenizer, monkeypatch):
-    folder, loads, load = make_tokenizer(), [], vocabulary.load_tokenizer
-    monkeypatch.setattr(vocabulary, "load_tokenizer", lambda *given: loads.append(given) or load(*given))
+    folder, loads, load = make_tokenizer(), [], reader.load_tokenizer
+    monkeypatch.setattr(reader, "load_tokenizer", lambda *given: loads.append(given) or load(*given))
     paths = write_folder(tmp_path)
     for path in paths:
         open_samples(DataSource(path=str(path)), folder, SEQ_LEN)

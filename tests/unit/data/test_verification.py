@@ -16,8 +16,8 @@ from torchtitan_diloco.data.preparing import writer
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.data.tokens import source
-from torchtitan_diloco.data.tokens.statistics import IdStatistics
-from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
+from torchtitan_diloco.data.tokens.formats import IdStatistics
+from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import UserError
 
 BUNDLED = "bundled:bpe2048"

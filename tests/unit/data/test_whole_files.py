@@ -15,9 +15,8 @@ from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.framing import trains_with_bos
 from torchtitan_diloco.data.reading.samples import open_samples
+from torchtitan_diloco.data.tokens.reader import tokenizer_warnings, vocabulary_of
 from torchtitan_diloco.data.tokens.source import described_files
-from torchtitan_diloco.data.tokens.text import tokenizer_warnings
-from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
 from torchtitan_diloco.errors import UserError
 
 BOOK = "".join(f"# Day {day}\n\n\n    The water rose.  \n" for day in range(200))

@@ -23,7 +23,7 @@ from torchtitan_diloco.exchange import heal as taking
 from torchtitan_diloco.exchange import timeouts
 from torchtitan_diloco.exchange.gloo import control_plane, rendezvous
 from torchtitan_diloco.exchange.hub_client import connection, http, session
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http import routes
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net import chunks

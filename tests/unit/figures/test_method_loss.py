@@ -9,7 +9,7 @@ from benchmarks.method_loss import ISLANDS, METHODS, RESULTS, RULES, SPLITS, STE
 from benchmarks.speed_up.comparison import Comparison
 from benchmarks.speed_up.results import Results
 from harness.releases import REPO
-from torchtitan_diloco.config.validation.tuning import HARMFUL_AT_LOW_LR, HARMFUL_MOMENTUM, STUDIED_LR
+from torchtitan_diloco.config.validation.warnings import HARMFUL_AT_LOW_LR, HARMFUL_MOMENTUM, STUDIED_LR
 
 
 @pytest.fixture(scope="module")

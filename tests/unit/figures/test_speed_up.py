@@ -17,7 +17,7 @@ from harness.settings import recipe_tables
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
 from torchtitan_diloco.workflows.plan.timing import TCP_EFFICIENCY, predict
 from torchtitan_diloco.workflows.run.sweep.grid import flatten

@@ -8,7 +8,7 @@ import pytest
 
 from tests.helpers.gossip import H, config_of, inner_step, islands_of, run_all
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig, OuterConfig
-from torchtitan_diloco.exchange.gossip import average
+from torchtitan_diloco.exchange.gossip import session
 from torchtitan_diloco.outer.gossip import pair_of
 
 KINDS = ("global", "pair", "none")
@@ -35,7 +35,7 @@ def deltas_from(anchors, round_):
     [*itertools.product(KINDS, KINDS, ["all"]), *itertools.product(KINDS, KINDS[:2], [["h*"]])],
 )
 def test_every_combination_matches_the_reference(mix1, mix2, subset, monkeypatch):
-    monkeypatch.setattr(average, "MESSAGE_VALUES", 12)  # several stripes, the last with an empty slice
+    monkeypatch.setattr(session, "MESSAGE_VALUES", 12)  # several stripes, the last with an empty slice
     islands = islands_of(config_of(5, mix1=mix1, mix2=mix2, mix2_subset=subset), 4 * H)
     for island in islands:
         island.tokens = 1 + island.number

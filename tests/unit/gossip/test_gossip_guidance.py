@@ -8,7 +8,7 @@ import torch
 
 from tests.helpers.gossip import H, config_of, islands_of, run_all
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.semi_sync.methods.gossip.js_distance import draw_tokens, js_distance
+from torchtitan_diloco.semi_sync.methods.gossip.guidance import draw_tokens, js_distance
 
 
 def exact_distance(probs_MTV):

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from tests.helpers.gossip import H, config_of, islands_of
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import Ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
 
 

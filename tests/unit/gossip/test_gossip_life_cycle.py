@@ -12,7 +12,7 @@ from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX2, turn_of
+from torchtitan_diloco.semi_sync.methods.gossip.state import MIX2, turn_of
 from torchtitan_diloco.util.runtime import in_background
 
 

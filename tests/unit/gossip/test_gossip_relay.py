@@ -6,8 +6,8 @@ import pytest
 
 from tests.helpers.certificates import make_certificates
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.gossip.relay import RelayMailbox
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.exchange.gossip.remote import RelayMailbox
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.errors import Busy, RequestError

@@ -13,7 +13,7 @@ from tests.unit.compat.scenario import hub
 from tests.unit.gossip.test_gossip_life_cycle import agree, restore, until
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.gossip.connect import open_mailbox
+from torchtitan_diloco.exchange.gossip.remote import open_mailbox
 from torchtitan_diloco.net.inbox import Inbox, Status
 
 STEPS = 4 * H

@@ -13,8 +13,8 @@ from tests.unit.compat.scenario import hub
 from tests.unit.gossip.test_gossip_life_cycle import restore, until
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
+from torchtitan_diloco.exchange.gossip.remote import open_mailbox
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.util.runtime import in_background
 

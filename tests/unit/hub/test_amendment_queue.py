@@ -9,8 +9,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core import amendment_queue
 from torchtitan_diloco.hub.health import HubHealth
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_commands import Entry
 from torchtitan_diloco.outer.history.amendments import (
     LR,
     LR_SCALE,

@@ -9,12 +9,11 @@ import pytest
 from harness.hub_islands import RUN, HubIsland
 from tests.helpers.hub_requests import Clock, a_hub, a_run
 from tests.helpers.timeouts import until
-from torchtitan_diloco.hub import backlog, reports
-from torchtitan_diloco.hub.backlog import Backlog
-from torchtitan_diloco.hub.core.membership import Flow
+from torchtitan_diloco.hub import health, reports
+from torchtitan_diloco.hub.core.membership import Flow, Timeouts
 from torchtitan_diloco.hub.core.pacing import Pacing
 from torchtitan_diloco.hub.core.slot import MergeJob
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.health import Backlog
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.observe.views.alerts import find_alerts
@@ -46,7 +45,7 @@ class Simulation:
             self.backlog.sample(disk, sending)
 
     def run(self, idle=0, link=1, disk=0, cpu=1, download=0):
-        until = self.clock.t + 2.2 * backlog.WINDOW_S
+        until = self.clock.t + 2.2 * health.WINDOW_S
         while self.clock.t < until:
             self.wait(idle if self.is_decoupled else SLOT_S)
             while self.is_decoupled and not self.hub.rounds.announced:
@@ -73,7 +72,7 @@ def test_the_alert_names_the_cause_and_ends_when_the_hub_keeps_up_again(cause, m
     simulation = Simulation(method)
     alert = simulation.run(**{cause.lower(): 3 * SLOT_S})
     assert alert.startswith(f"its {cause} does not keep up with the run, so {effect}")
-    assert backlog.REMEDIES[cause] in alert
+    assert health.REMEDIES[cause] in alert
     assert simulation.run() == ""
 
 
@@ -131,7 +130,7 @@ def test_slow_uploads_on_saturated_cores_are_due_to_the_cpu():
 def test_status_shows_the_alert_of_a_running_hub(monkeypatch):
     monkeypatch.setattr(reports, "SAMPLE_S", 0.01)
     monkeypatch.setattr(reports, "SAVE_S", 0.05)
-    monkeypatch.setattr(backlog, "WINDOW_S", 0.5)
+    monkeypatch.setattr(health, "WINDOW_S", 0.5)
     monkeypatch.setattr(MergeJob, "run", lambda job, run=MergeJob.run: (time.sleep(0.3), run(job)))
     server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=60))
     thread, island = server.in_thread(), HubIsland(0, [server.url], islands=1)

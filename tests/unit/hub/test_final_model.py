@@ -9,11 +9,10 @@ import pytest
 from tests.helpers.hub_requests import Clock, Talker, a_run, commit
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.hub.storage.store import FileStore
+from torchtitan_diloco.hub.core.membership import Timeouts
+from torchtitan_diloco.hub.storage.store import DiskPolicy, FileStore
+from torchtitan_diloco.observe.summary.folder import save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
-from torchtitan_diloco.observe.summary.stored import save_hub_state
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.workflows.export.checkpoints import newest

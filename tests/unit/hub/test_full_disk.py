@@ -14,7 +14,7 @@ from tests.helpers.hub_requests import a_hub, a_run, commit
 from tests.helpers.island_crash import kill
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.hub_messages import SlotRecord

@@ -15,7 +15,7 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client import reporter
 from torchtitan_diloco.hub import reports
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.health import NOTICE_S, HubHealth
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.setup.certificates import issue, new_authority

@@ -10,8 +10,8 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, TransportConfig
 from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.exchange import find_transport
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.core.state_transfer import UNREAD_S
-from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.chunks import CHUNK_S

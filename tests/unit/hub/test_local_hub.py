@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import split_overrides
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.run import server
-from torchtitan_diloco.workflows.run.rendezvous import rendezvous_of
+from torchtitan_diloco.workflows.run.server import rendezvous_of
 
 
 def test_it_uses_neither_certificate_nor_tokens(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 import errno
 import logging
 
-from torchtitan_diloco.util.log_repeats import RepeatFilter, without_repeats
+from torchtitan_diloco.util.logs import RepeatFilter, without_repeats
 
 
 def logged(events, level=logging.WARNING):

@@ -7,7 +7,7 @@ import pytest
 from harness.sites import virtual_network
 from tests.helpers.counting_sites import Fleet
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.history.origin import RANDOM
+from torchtitan_diloco.outer.history.lineage import RANDOM
 
 PRETRAINED = 7.0
 

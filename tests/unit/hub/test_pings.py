@@ -9,8 +9,8 @@ from tests.helpers.timeouts import until
 from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
-from torchtitan_diloco.net.pings import Pings
+from torchtitan_diloco.config.schema.monitoring import AlertsConfig
+from torchtitan_diloco.net.alerts import Pings
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.workflows.run import server
 

@@ -12,7 +12,7 @@ from tests.helpers.hub_secrets import SECRET, private
 from tests.helpers.lone_island import island_at
 from torchtitan_diloco import __version__
 from torchtitan_diloco.errors import HubUnavailable, OtherRelease
-from torchtitan_diloco.exchange.hub_client.retry import RetryPolicy
+from torchtitan_diloco.exchange.hub_client.connection import RetryPolicy
 from torchtitan_diloco.hub.workers import service
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, WorkerServer
 from torchtitan_diloco.net.errors import RequestError

@@ -8,23 +8,23 @@ from harness.event_logs import EventLog
 from harness.hub_islands import HubIsland
 from tests.helpers.timeouts import HANG_S, until
 from tests.helpers.webhook import SECRET, webhook
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.config.schema.monitoring import AlertsConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.reporter import Reporter
-from torchtitan_diloco.hub import alerts, reports
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub import reports
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.reports import RemoteRun
+from torchtitan_diloco.observe.summary.folder import save_hub_report
 from torchtitan_diloco.observe.summary.model import HubReport
-from torchtitan_diloco.observe.summary.stored import save_hub_report
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.quorum import Member
 
 
 @pytest.fixture
 def hook(tmp_path, monkeypatch):
-    monkeypatch.setattr(alerts, "CHECK_S", 0.01)
+    monkeypatch.setattr(reports, "CHECK_S", 0.01)
     with webhook(tmp_path / "webhook") as server:
         yield server
 

@@ -5,7 +5,7 @@ from contextlib import closing
 from types import SimpleNamespace
 from unittest import mock
 
-from torchtitan_diloco.hub.core.record_upload import RecordUploads
+from torchtitan_diloco.hub.core.handshake import RecordUploads
 from torchtitan_diloco.hub.storage.store import NoStore
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.store.model_record import ModelRecord

@@ -21,10 +21,10 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import OtherRelease, UserError
 from torchtitan_diloco.exchange.hub_client import reporter
 from torchtitan_diloco.hub import reports
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.spool_folders import SpoolFolders
+from torchtitan_diloco.hub.spool_sites import SpoolFolders
 from torchtitan_diloco.net.http.client import INCARNATION, ISLAND, RUN
 from torchtitan_diloco.net.inbox import Inbox, Status
 from torchtitan_diloco.net.reports import RemoteRun, report_folder

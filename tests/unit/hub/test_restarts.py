@@ -16,7 +16,7 @@ from pathlib import Path
 
 step, _, rest = Path("plan").read_text().partition("\\n")
 Path("plan").write_text(rest)
-from torchtitan_diloco.hub import heartbeat
+from torchtitan_diloco.hub import restarts as heartbeat
 heartbeat.BEAT_S = 0.01
 beats = heartbeat.Heartbeat()
 def serves(call):

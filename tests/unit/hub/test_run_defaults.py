@@ -20,10 +20,10 @@ from torchtitan_diloco.errors import OtherDefaults
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_commands import fetch_terms
 from torchtitan_diloco.net.hub_protocol import Problem
-from torchtitan_diloco.net.run_terms import fetch_terms
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
-from torchtitan_diloco.store.hub_terms import stored_terms
+from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.store.hub_state import stored_terms
 
 OF_RUN = RunDefaults({"semi_sync.codec.wire": "fp32"})
 OF_RELEASE = RunDefaults({"semi_sync.codec.wire": "int8"})

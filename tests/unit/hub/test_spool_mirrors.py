@@ -13,7 +13,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import HubConfig, MirrorConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub import reports, spool_sites
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.spool_sites import Mirrors, spool_of
 from torchtitan_diloco.observe.views.alerts import find_alerts

@@ -12,8 +12,8 @@ from torchtitan_diloco.hub.watches import Watches, waiting_bytes
 from torchtitan_diloco.net.spool_files import Outbox, folders
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
+from torchtitan_diloco.observe.summary.folder import Received
 from torchtitan_diloco.observe.summary.model import HubState, IslandReport, Summary
-from torchtitan_diloco.observe.summary.stored import Received
 from torchtitan_diloco.observe.summary.watch import judge
 from torchtitan_diloco.observe.views.states import state_of
 

@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 
-from torchtitan_diloco.island.bad_steps import StepSkipper
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.island.step_checks import StepSkipper
 
 USUAL = [(3.0 + 0.1 * (-1) ** i, 1.0 + 0.1 * (-1) ** i) for i in range(128)]
 

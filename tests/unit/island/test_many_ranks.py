@@ -27,7 +27,7 @@ from torchtitan_diloco.outer.sharded import (
     read_bytes,
     visit_bytes,
 )
-from torchtitan_diloco.semi_sync.gateways.checksum import ShardedChecksum
+from torchtitan_diloco.semi_sync.gateways.storage import ShardedChecksum
 from torchtitan_diloco.util.runtime import in_background
 
 SIZE = 7

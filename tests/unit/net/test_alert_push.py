@@ -10,7 +10,7 @@ from harness.event_logs import EventLog
 from tests.helpers.timeouts import HANG_S, until
 from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
+from torchtitan_diloco.config.schema.monitoring import AlertsConfig
 from torchtitan_diloco.net import alerts as alert_push
 from torchtitan_diloco.net.alerts import RELEARN_S, AlertPush
 from torchtitan_diloco.observe.summary.folder import RunFolder

@@ -7,7 +7,7 @@ import pytest
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.net import hub_protocol as p
-from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.util.schema import convert
 
 RECEIPTS = Receipts(0, ())

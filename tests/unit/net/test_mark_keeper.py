@@ -5,9 +5,8 @@ from datetime import timedelta
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.net import mark_keeper
-from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
-from torchtitan_diloco.net.marks import Mark, name_digest, parse, spell
+from torchtitan_diloco.net import marks
+from torchtitan_diloco.net.marks import Mark, MarkKeeper, NewReplicas, name_digest, parse, spell
 from torchtitan_diloco.store.folder import RunPaths
 
 NAME = name_digest("run")
@@ -16,7 +15,7 @@ NAME = name_digest("run")
 @pytest.mark.ci
 def test_only_new_marks_are_decoded_and_a_long_page_is_read_less_often(tmp_path, monkeypatch):
     coordination = pytest.importorskip("torchft.coordination")
-    monkeypatch.setattr(mark_keeper, "BYTES_PER_S", 1000)
+    monkeypatch.setattr(marks, "BYTES_PER_S", 1000)
     server = coordination.LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
     address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
     client = coordination.LighthouseClient(address, connect_timeout=timedelta(seconds=HANG_S))
@@ -30,7 +29,7 @@ def test_only_new_marks_are_decoded_and_a_long_page_is_read_less_often(tmp_path,
         return sent
 
     try:
-        assert replicas.read() == [] and replicas.pause_s == mark_keeper.KEEP_EVERY_S
+        assert replicas.read() == [] and replicas.pause_s == marks.KEEP_EVERY_S
         old = mark(range(100))
         keeper.keep(first := replicas.read())
         assert set(first) == old and replicas.pause_s > 10

@@ -9,8 +9,7 @@ from datetime import timedelta
 import pytest
 
 from tests.helpers.timeouts import HANG_S, port_of, until
-from torchtitan_diloco.net.mark_keeper import MarkKeeper
-from torchtitan_diloco.net.marks import Mark, name_digest, parse, replica_ids, spell
+from torchtitan_diloco.net.marks import Mark, MarkKeeper, name_digest, parse, replica_ids, spell
 from torchtitan_diloco.store.folder import RunPaths
 
 NAME = name_digest("run")

@@ -17,15 +17,13 @@ from torchtitan_diloco.exchange.collectives import Unproven
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer, PeerClient
 from torchtitan_diloco.exchange.gloo.process_group import IslandGroupGloo
 from torchtitan_diloco.exchange.gossip.remote import DirectMailbox
-from torchtitan_diloco.net import account_tokens
-from torchtitan_diloco.net.account_tokens import create_token
+from torchtitan_diloco.net import tokens
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.http.hub_auth import CHALLENGE, PROOF, HubAuth, server_proof
+from torchtitan_diloco.net.http.client import CHALLENGE, PROOF, HubAuth, server_proof
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.net.marks import Mark, marks_of_run, name_digest, of_token, parse, spell
-from torchtitan_diloco.net.run_key import RunKey
 from torchtitan_diloco.net.tcp_store import serve_store
-from torchtitan_diloco.net.tokens import OWNER, TokenFile, account_digests, read_token
+from torchtitan_diloco.net.tokens import OWNER, RunKey, TokenFile, account_digests, create_token, read_token
 from torchtitan_diloco.outer.quorum import Member
 
 OTHER = RunKey(b"of a colleague")
@@ -56,14 +54,14 @@ def test_a_token_is_made_on_a_file_system_without_links(tmp_path, monkeypatch):
 @pytest.fixture
 def token(tmp_path, monkeypatch):
     """The empty file of an account's token."""
-    monkeypatch.setenv(account_tokens.FOLDER, str(tmp_path))
-    path = tmp_path / account_tokens.FULL
+    monkeypatch.setenv(tokens.FOLDER, str(tmp_path))
+    path = tmp_path / tokens.FULL
     path.touch(0o600)
     return path
 
 
 def test_a_token_that_another_process_is_writing_is_awaited(token, monkeypatch):
-    monkeypatch.setattr(account_tokens, "WRITE_S", HANG_S)
+    monkeypatch.setattr(tokens, "WRITE_S", HANG_S)
     threading.Timer(0.1, token.write_text, ["a" * 16]).start()
     assert TokenFile("").token == "a" * 16
 
@@ -75,7 +73,7 @@ def test_a_token_may_have_a_byte_order_mark_and_a_carriage_return(token):
 
 @pytest.mark.parametrize("text, mode, remedy", [("", 0o600, "delete it"), ("a" * 16, 0o644, "chmod 600")])
 def test_an_unusable_token_of_the_account_keeps_the_chain(token, monkeypatch, text, mode, remedy):
-    monkeypatch.setattr(account_tokens, "WRITE_S", 0.0)
+    monkeypatch.setattr(tokens, "WRITE_S", 0.0)
     token.write_text(text)
     token.chmod(mode)
     with pytest.raises(WrongToken, match=remedy):
@@ -84,7 +82,7 @@ def test_an_unusable_token_of_the_account_keeps_the_chain(token, monkeypatch, te
 
 def test_a_hub_starts_although_the_reader_token_is_unusable(token):
     token.write_text("a" * 16)
-    token.with_name(account_tokens.READ_ONLY).write_text("short")
+    token.with_name(tokens.READ_ONLY).write_text("short")
     assert list(account_digests()) == [OWNER]
 
 

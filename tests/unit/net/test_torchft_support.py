@@ -8,8 +8,8 @@ import torchft.process_group
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.semi_sync.methods.sync.connect import open_lockstep
-from torchtitan_diloco.util.torchft_support import import_failure, interface_problem
+from torchtitan_diloco.semi_sync.methods.sync.quorum import open_lockstep
+from torchtitan_diloco.util.versions import import_failure, interface_problem
 
 
 def start():

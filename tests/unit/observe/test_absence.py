@@ -10,16 +10,14 @@ import pytest
 
 from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
-from torchtitan_diloco.observe.chain_record import record_chain
-from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.config.schema.monitoring import AlertsConfig
+from torchtitan_diloco.observe.reading import record_chain
+from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_report, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubReport, HubState
-from torchtitan_diloco.observe.summary.stored import save_hub_report, save_hub_state
 from torchtitan_diloco.observe.summary.watch import Facts, Watch
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.dashboard import dashboard
-from torchtitan_diloco.observe.views.prometheus import metrics_of
-from torchtitan_diloco.observe.views.status import island_notes, run_status
+from torchtitan_diloco.observe.views.status import island_notes, metrics_of, run_status
 
 RUN = Path("run")
 FOLDER = RUN / "island-1"

@@ -12,15 +12,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from harness.event_logs import EventLog, loss_at
 from tests.helpers.tiers import slow
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.island.lifecycle.disk_watch import DiskWatch
+from torchtitan_diloco.island.lifecycle.failures import DiskWatch
 from torchtitan_diloco.observe.summary import folder
-from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_report
 from torchtitan_diloco.observe.summary.model import HubReport
-from torchtitan_diloco.observe.summary.stored import save_hub_report
 from torchtitan_diloco.observe.views.alerts import find_alerts, has_diverged
 from torchtitan_diloco.observe.views.dashboard import dashboard
-from torchtitan_diloco.observe.views.prometheus import metrics_of
-from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.observe.views.status import metrics_of, run_status
 from torchtitan_diloco.semi_sync.methods.decoupled.uplink import RECOVERED, Uplink
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.events import Trace

@@ -12,8 +12,7 @@ import pytest
 
 from harness.event_logs import EPOCH, EventLog
 from torchtitan_diloco.cli import dispatch, status
-from torchtitan_diloco.observe.summary.folder import RunFolder
-from torchtitan_diloco.observe.summary.stored import Received, save_report
+from torchtitan_diloco.observe.summary.folder import Received, RunFolder, save_report
 
 
 @pytest.fixture(autouse=True)

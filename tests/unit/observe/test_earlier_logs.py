@@ -6,10 +6,8 @@ from msgspec.structs import astuple
 
 from harness.event_logs import EPOCH, TOKENS, EventLog
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.observe.summary.earlier_logs import MOST_LOGS, joined
-from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.summary.folder import MOST_LOGS, Received, RunFolder, joined, save_report
 from torchtitan_diloco.observe.summary.model import HubState, IslandReport, Run, Summary
-from torchtitan_diloco.observe.summary.stored import Received, save_report
 from torchtitan_diloco.observe.views.tokens import accounts_of, run_account
 
 JOB_S = 1000

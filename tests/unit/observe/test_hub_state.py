@@ -3,9 +3,8 @@
 import pytest
 
 from harness.event_logs import EPOCH, EventLog
-from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
-from torchtitan_diloco.observe.summary.stored import save_hub_state
 from torchtitan_diloco.observe.views.status import headline, run_status
 
 LATER = EPOCH + 1000

@@ -6,7 +6,7 @@ import pytest
 
 from harness.event_logs import EventLog, loss_at
 from torchtitan_diloco.observe.summary.folder import RunFolder
-from torchtitan_diloco.observe.views.loss_spans import spans_of, spikes
+from torchtitan_diloco.observe.views.curves import spans_of, spikes
 
 
 def trained(steps, high=(), noise=0.0):

@@ -9,11 +9,10 @@ from unittest import mock
 import pytest
 
 from torchtitan_diloco import train
-from torchtitan_diloco.config.schema.milestones import MilestonesConfig
+from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.observe import milestone_command
 from torchtitan_diloco.observe.milestone_command import Publisher, following
-from torchtitan_diloco.store.command_progress import failure_in
-from torchtitan_diloco.store.milestones import MilestoneWriter, milestones, set_aside_after
+from torchtitan_diloco.store.milestones import MilestoneWriter, failure_in, list_milestones, set_aside_after
 
 NOTE = 'echo "$DILOCO_MILESTONE_STEP" >> steps'
 BLOCKED = f"{NOTE}; until [ -e go ]; do sleep 0.01; done"
@@ -114,7 +113,7 @@ def test_waiting_milestones_stay_up_to_a_limit_and_the_alert_names_the_others(fo
         folder.add(1)
         folder.until_begun(1)
         folder.add(*range(2, 20))
-        kept = [one.step for one in milestones(folder.path)]
+        kept = [one.step for one in list_milestones(folder.path)]
         assert kept[0] == 1 and len(kept) == 4
         (folder.home / "go").touch()
         finish()
@@ -122,7 +121,7 @@ def test_waiting_milestones_stay_up_to_a_limit_and_the_alert_names_the_others(fo
     skipped = re.search("not run for step (.*), whose", folder.reports[0])[1].split(", ")
     assert sorted([*kept, *map(int, skipped)]) == list(range(1, 20))
     folder.add(20)
-    assert len(milestones(folder.path)) == 2
+    assert len(list_milestones(folder.path)) == 2
 
 
 def test_the_next_start_repeats_only_an_interrupted_command(folder):

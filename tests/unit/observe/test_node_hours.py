@@ -3,11 +3,10 @@
 import pytest
 
 from harness.event_logs import EventLog
-from torchtitan_diloco.observe.summary.earlier_logs import joined
-from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.summary.folder import RunFolder, joined
 from torchtitan_diloco.observe.views.comparison import Comparison
+from torchtitan_diloco.observe.views.completion import node_fields
 from torchtitan_diloco.observe.views.dashboard import dashboard
-from torchtitan_diloco.observe.views.node_hours import node_fields
 from torchtitan_diloco.observe.views.status import run_status
 
 

@@ -17,7 +17,7 @@ from torchtitan_diloco.observe.reading import (
     read_island,
     read_state,
 )
-from torchtitan_diloco.semi_sync.waiting import report
+from torchtitan_diloco.semi_sync.gateway_calls import report
 from torchtitan_diloco.store.events import Trace
 
 

@@ -10,7 +10,7 @@ from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.outliers import DeltaReport
-from torchtitan_diloco.outer.shares import low_weight_warning
+from torchtitan_diloco.outer.quorum import low_weight_warning
 from torchtitan_diloco.semi_sync.guard.deltas import round_fields
 
 SQUARED = [16 / 17, 1 / 17]

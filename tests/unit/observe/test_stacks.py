@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.island.lifecycle.stacks import StackWriter
+from torchtitan_diloco.island.lifecycle.watchdog import StackWriter
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from harness.event_logs import EventLog
-from torchtitan_diloco.observe.summary import cache, island_log, records
+from torchtitan_diloco.observe.summary import island_log, records
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.folder import IslandLog, RunFolder
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
@@ -134,7 +134,7 @@ DAMAGE: dict[str, Callable[[bytes], bytes]] = {
     "empty": lambda content: b"",
     "cut": lambda content: content[:-1],
     "one value": lambda content: content.replace(b"training", b"draining"),
-    "not a summary": lambda content: cache.xxhash.xxh3_128_digest(b"\x01") + b"\x01",
+    "not a summary": lambda content: island_log.xxhash.xxh3_128_digest(b"\x01") + b"\x01",
 }
 
 
@@ -152,25 +152,25 @@ def test_a_summary_of_other_code_or_another_resolution_is_ignored(
 ) -> None:
     read(path, is_own=True)
     assert read(path, points=8) == from_scratch(path, points=8)
-    monkeypatch.setattr(cache, "_code", lambda: "another release")
+    monkeypatch.setattr(island_log, "_code", lambda: "another release")
     read(path)
     assert sum(decoded) == 3 * path.stat().st_size
 
 
-@pytest.mark.parametrize("source", ["observe/summary/builder.py", "observe/scores.py"])
+@pytest.mark.parametrize("source", ["observe/summary/builder.py", "observe/figures.py"])
 def test_a_job_that_outlives_an_update_of_its_code_stores_nothing_for_the_new_code(
     path: Path, tmp_path: Path, decoded: list[int], monkeypatch: pytest.MonkeyPatch, source: str
 ) -> None:
     folder = tmp_path / "package/observe/summary"
     folder.mkdir(parents=True)
-    monkeypatch.setattr(cache, "__file__", str(folder / "cache.py"))
-    identify = cache._code.__wrapped__
-    monkeypatch.setattr(cache, "_code", functools.cache(identify))
+    monkeypatch.setattr(island_log, "__file__", str(folder / "cache.py"))
+    identify = island_log._code.__wrapped__
+    monkeypatch.setattr(island_log, "_code", functools.cache(identify))
     job = IslandLog(path.parent, 0, is_own=True)
     job.resume()
     (tmp_path / "package" / source).write_text("# updated")
     job.update()
-    monkeypatch.setattr(cache, "_code", identify)
+    monkeypatch.setattr(island_log, "_code", identify)
     read(path)
     assert sum(decoded) == 2 * path.stat().st_size
 

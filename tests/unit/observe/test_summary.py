@@ -9,10 +9,10 @@ from harness.event_logs import EPOCH, EventLog, loss_at
 from torchtitan_diloco.observe.summary import folder
 from torchtitan_diloco.observe.summary.folder import IslandLog, RunFolder
 from torchtitan_diloco.observe.summary.model import Fault
-from torchtitan_diloco.observe.views.clocks import start_times
+from torchtitan_diloco.observe.views.curves import start_times
 from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.status import run_status
-from torchtitan_diloco.titan.outer_metrics import OuterMetrics
+from torchtitan_diloco.titan.metrics import OuterMetrics
 
 
 @pytest.fixture

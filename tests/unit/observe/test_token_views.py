@@ -12,8 +12,7 @@ from harness.event_logs import EventLog
 from tests.unit.compat.interface import RELEASED
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.folder import read_folders
-from torchtitan_diloco.observe.views.prometheus import metrics_of
-from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.observe.views.status import metrics_of, run_status
 
 RUN = Path("outputs/tiny")
 COUNTS = {"steps": 15, "trained": 1500, "merged": 1000, "lost": {"stale": 200}}

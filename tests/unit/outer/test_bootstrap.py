@@ -2,7 +2,7 @@
 
 import pytest
 
-from torchtitan_diloco.outer.history.bootstrap import awaited, least, may_bootstrap
+from torchtitan_diloco.outer.history.membership import awaited, least, may_bootstrap
 
 
 @pytest.mark.parametrize(

@@ -14,11 +14,10 @@ from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.codec import registered
-from torchtitan_diloco.outer.delta import PseudoGradient
+from torchtitan_diloco.outer.delta import PseudoGradient, square_norm_of_delta
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint, whole_model
-from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
-from torchtitan_diloco.outer.norms import square_norm_of_delta
 from torchtitan_diloco.outer.optim.registry import _OPTIMIZERS, register_outer_optimizer
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
 from torchtitan_diloco.data.reading.streams import Picks, Source, ids_of
+from torchtitan_diloco.data.reading.walk import LeaseWalk
 from torchtitan_diloco.exchange.gloo import state_transfer
 from torchtitan_diloco.outer.samples.leases import (
     LeaseName,

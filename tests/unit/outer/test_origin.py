@@ -6,8 +6,15 @@ import torch
 from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history import lineage
-from torchtitan_diloco.outer.history.lineage import Fork, fork_between
-from torchtitan_diloco.outer.history.origin import AWAITED, RANDOM, Origin, Takeover, origin_of
+from torchtitan_diloco.outer.history.lineage import (
+    AWAITED,
+    RANDOM,
+    Fork,
+    Origin,
+    Takeover,
+    fork_between,
+    origin_of,
+)
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.state import to_hold
 

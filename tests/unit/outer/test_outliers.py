@@ -10,7 +10,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchtitan_diloco.outer.norms import square_norm
+from torchtitan_diloco.outer.delta import square_norm
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.outliers import DeltaReport, find_outliers
 from torchtitan_diloco.outer.quorum import Header, select_participants, settled

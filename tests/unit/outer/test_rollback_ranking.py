@@ -9,10 +9,9 @@ import torch
 from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.transport import LineageSuperseded
 from torchtitan_diloco.hub.core.recovery import later
-from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.net.hub_messages import state_key
 from torchtitan_diloco.outer.description import FORMAT, parse_description
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.history.bootstrap import absent_leader
 from torchtitan_diloco.outer.history.lineage import (
     Head,
     have_diverged,
@@ -20,6 +19,7 @@ from torchtitan_diloco.outer.history.lineage import (
     is_too_old,
     takes_precedence,
 )
+from torchtitan_diloco.outer.history.membership import absent_leader
 from torchtitan_diloco.outer.history.rollback import generation_of, rollbacks_of, rolled_back, standing
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header, select_participants

@@ -15,7 +15,7 @@ from tests.unit.semi_sync.test_field_cases import Bare
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
-from torchtitan_diloco.outer.kernels.flat_view import whole
+from torchtitan_diloco.outer.kernels.tiles import whole
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 

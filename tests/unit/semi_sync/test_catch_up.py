@@ -6,7 +6,7 @@ import pytest
 
 from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.semi_sync.entry import healing
+from torchtitan_diloco.semi_sync.entry import plan
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from torchtitan_diloco.semi_sync.entry import healing
 def test_it_continues_beside_the_others_where_they_would_wait_long_for_what_it_makes_again(
     longest_s: float, others: int, steps: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(healing, "LAG_S", longest_s)
+    monkeypatch.setattr(plan, "LAG_S", longest_s)
     turns = network()
     learner = Learner(0, tmp_path, turns, config=SemiSyncConfig(sync_every=10, num_islands=1))
     learner.join()

@@ -5,7 +5,7 @@ from itertools import count, islice
 import pytest
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.samples.loader_series import UNCOUNTED, Series, is_counted
+from torchtitan_diloco.outer.samples.assignment import UNCOUNTED, Series, is_counted
 from torchtitan_diloco.semi_sync.data.counted import SKIPPED_AT_ONCE, CountedBatches, Parts
 
 PARTS = 4

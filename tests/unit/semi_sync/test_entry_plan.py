@@ -6,11 +6,10 @@ import pytest
 
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.outer.history.rollback import Rollback
-from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.data.assignment import DataMove, Sharing
-from torchtitan_diloco.semi_sync.entry.healing import StateChange
-from torchtitan_diloco.semi_sync.entry.plan import IslandFacts, RunFacts, Situation, plan_entry
+from torchtitan_diloco.semi_sync.entry.plan import IslandFacts, RunFacts, Situation, StateChange, plan_entry
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import resumed_step
 from torchtitan_diloco.semi_sync.pending import PendingSync
 

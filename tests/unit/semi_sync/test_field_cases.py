@@ -18,7 +18,7 @@ from tests.helpers.methods import method_of
 from torchtitan_diloco.config.schema.diloco import MergeConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.memory import Boundary, Delivery, MemoryNet
-from torchtitan_diloco.exchange.peer.peer_messages import Announce
+from torchtitan_diloco.exchange.peer.messages import Announce
 from torchtitan_diloco.outer.kernels.tiles import PIECE
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.store.outer_state import read_outer, write_outer

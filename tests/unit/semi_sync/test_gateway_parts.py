@@ -13,12 +13,12 @@ from torchtitan_diloco.island.sharding import boxes_of_range
 from torchtitan_diloco.outer.codec import noise_seed, registered
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.semi_sync.compression import Compressor
-from torchtitan_diloco.semi_sync.gateways import checksum
+from torchtitan_diloco.semi_sync.gateways import storage
 from torchtitan_diloco.semi_sync.gateways.build import gateway_ranks
-from torchtitan_diloco.semi_sync.gateways.parts import decode_part, divide, encode_part, encoded_extents
+from torchtitan_diloco.semi_sync.gateways.storage import decode_part, divide, encode_part, encoded_extents
 
 SHAPES = {"a": (301, 77), "b": (), "c": (5, 41, 53), "d": (7,)}
 FRAGMENTS = whole_model([TensorSpec(name, shape, torch.float32) for name, shape in SHAPES.items()])
@@ -91,11 +91,11 @@ def test_a_passed_hash_state_gives_the_checksum_of_the_whole(sizes):
     values, whole, state = (
         torch.arange(sum(sizes), dtype=torch.float32),
         Checksum(),
-        bytes(checksum.STATE_BYTES),
+        bytes(storage.STATE_BYTES),
     )
     whole.add(values.numpy())
     for part in values.split(sizes):
-        state, (_, found) = checksum._update(part, state)
+        state, (_, found) = storage._update(part, state)
     assert found.hex() == whole.hex()
 
 

@@ -8,7 +8,7 @@ import torch
 
 from tests.helpers.gossip import Recorder
 from tests.unit.outer.test_outliers import delta, new
-from torchtitan_diloco.config.schema.guard import GuardConfig
+from torchtitan_diloco.config.schema.semi_sync import GuardConfig
 from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard
 from torchtitan_diloco.semi_sync.guard.loss import Verdict
 from torchtitan_diloco.semi_sync.methods.gossip.guard import findings_in, largest_history

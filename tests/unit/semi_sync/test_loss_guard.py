@@ -12,7 +12,7 @@ from harness import loss_replay
 from tests.helpers import event_schema
 from tests.helpers.gossip import Recorder
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.config.schema.guard import GuardConfig
+from torchtitan_diloco.config.schema.semi_sync import GuardConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.semi_sync.guard.loss import WAIT_STEPS, LossGuard, Verdict
 

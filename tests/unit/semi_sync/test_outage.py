@@ -12,7 +12,7 @@ from tests.golden.turns import TurnsTransport
 from tests.helpers.restored_islands import BOTH, Learner, network, together
 from torchtitan_diloco.config.schema.diloco import CodecConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.transport import Joined, Outcome
-from torchtitan_diloco.outer.receipts import Receipt, Receipts
+from torchtitan_diloco.outer.outcome import Receipt, Receipts
 
 MEAN = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
 

@@ -16,11 +16,11 @@ from tests.unit.semi_sync.test_outage import MEAN, founded, hub, values  # noqa:
 from tests.unit.semi_sync.test_withholding import Scripted
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.core.slot import MergeJob
-from torchtitan_diloco.hub.core.timeouts import Timeouts
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs" / "quickstart.toml"
 SETTING = "semi_sync.apply"

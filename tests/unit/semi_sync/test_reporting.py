@@ -7,13 +7,13 @@ import pytest
 
 from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.semi_sync.entry import healing
+from torchtitan_diloco.semi_sync.entry import plan
 
 
 def test_a_late_island_logs_the_steps_it_skips(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(healing, "LAG_S", 0.0)
+    monkeypatch.setattr(plan, "LAG_S", 0.0)
     learner = Learner(0, tmp_path, network(), config=SemiSyncConfig(sync_every=10, num_islands=1))
     learner.join()
     monkeypatch.setattr(learner.transport, "reached", lambda: 6)

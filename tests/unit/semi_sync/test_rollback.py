@@ -9,7 +9,7 @@ import pytest
 from harness.sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.outer.history.rollback import rollbacks_of, rolled_back
 from torchtitan_diloco.store.amendment_requests import ask, asked
 from torchtitan_diloco.store.outer_state import write_outer

@@ -13,7 +13,7 @@ from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState, Mix2Pl
 from torchtitan_diloco.store.branch_point import RECORD, BranchPoint
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.outer_state import OuterParts
-from torchtitan_diloco.titan.checkpoint.stored_model import load_global_model
+from torchtitan_diloco.titan.checkpoint.branch import load_global_model
 
 
 @pytest.mark.parametrize(("other_round", "weight", "position"), [(2, 4.0, 11), (3, 1.0, 10)])

@@ -13,14 +13,14 @@ from tests.helpers import event_schema
 from tests.helpers.methods import method_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
-from torchtitan_diloco.semi_sync import waiting
+from torchtitan_diloco.semi_sync import gateway_calls
 
 
 @pytest.mark.parametrize("islands", [2, 3])
 def test_an_island_that_waits_names_the_islands_the_slot_and_since_when(
     tmp_path: Path, islands: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(waiting, "REPORT_S", 0.0)
+    monkeypatch.setattr(gateway_calls, "REPORT_S", 0.0)
     caplog.set_level(logging.INFO)
     net = MemoryNet()
     config = SemiSyncConfig(sync_every=1, num_islands=islands)

@@ -11,7 +11,7 @@ from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from tests.unit.config.test_defaults import SHORT
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.semi_sync.entry.ranks import Entry

@@ -14,8 +14,8 @@ import pytest
 
 from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.slurm import chain, client, nodes, queued_scripts, stopping, trial
-from torchtitan_diloco.slurm.publish_options import publish_options
+from torchtitan_diloco.slurm import chain, client, queue, queued_scripts, restarts
+from torchtitan_diloco.slurm.publishing import publish_options
 
 RUN = """
 model.name = "llama3"
@@ -129,7 +129,7 @@ def slurm(tmp_path, monkeypatch, capsys):
     Path("sites/bare.toml").write_text("gpus_per_node = 1\nexclusive = false\n")
     slurm = Slurm(capsys)
     monkeypatch.setattr(client, "_call", slurm.call)
-    for module in (chain, client, stopping, trial):
+    for module in (chain, client, queue, chain):
         monkeypatch.setattr(module, "POLL_S", 0)
     slurm.submit()
     return slurm
@@ -341,7 +341,7 @@ def test_an_option_that_scontrol_would_misread_replaces_the_jobs(slurm, directiv
 
 
 def test_a_faulty_node_comes_and_goes_without_a_loss_of_place(slurm):
-    nodes.note(Path("outputs/bad-nodes"), "n2", "GPU 0 has errors")
+    restarts.note(Path("outputs/bad-nodes"), "n2", "GPU 0 has errors")
     slurm.submit()
     Path("outputs/bad-nodes/n2").unlink()
     slurm.submit()
@@ -372,7 +372,7 @@ def test_options_that_only_have_to_wait_are_applied(slurm, verdict):
 def test_a_full_queue_gets_its_last_job_back_after_ctrl_c(slurm, monkeypatch):
     slurm.limit = 3
     slurm.verdict = "None"
-    monkeypatch.setattr(trial, "time", Mock(sleep=Mock(side_effect=KeyboardInterrupt)))
+    monkeypatch.setattr(chain, "time", Mock(sleep=Mock(side_effect=KeyboardInterrupt)))
     with suppress(KeyboardInterrupt):
         dispatch(["slurm", "submit", "run.toml", "--site=bare", "--slurm.nodes=2"])
     assert list(slurm.jobs) == [1, 2, 4] and slurm.jobs[4].script == slurm.jobs[1].script
@@ -687,7 +687,7 @@ def test_an_invalid_account_counts_only_if_it_outlasts_the_backfill_scheduler(sl
     sleep = Mock()
     if how == "passes":
         sleep.side_effect = lambda _: sleep.call_count % 30 or setattr(slurm.jobs[TRIAL], "why", "Priority")
-    monkeypatch.setattr(trial, "time", Mock(sleep=sleep))
+    monkeypatch.setattr(chain, "time", Mock(sleep=sleep))
     edited = slurm.submit("--slurm.time=3:00:00", code=2 * (how == "stays"))
     slurm.jobs.clear()
     monkeypatch.setattr(client, "submit_visible", lambda script: new_job(script, why="InvalidAccount"))

@@ -11,10 +11,9 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.fields import kinds
 from torchtitan_diloco.config.schema.run import SlurmConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.slurm import nodes
+from torchtitan_diloco.slurm import restarts
 from torchtitan_diloco.slurm.script import common
-from torchtitan_diloco.slurm.sites.profiles import load_site
-from torchtitan_diloco.slurm.sites.schema import Site
+from torchtitan_diloco.slurm.sites.profiles import Site, load_site
 from torchtitan_diloco.workflows.init.transfer import Place
 
 Capture = pytest.CaptureFixture[str]
@@ -133,7 +132,7 @@ def test_a_data_path_may_use_a_variable_that_only_the_job_has(capsys: Capture) -
 
 def test_only_node_names_are_excluded(capsys: Capture) -> None:
     for name in ("node-1", NEWLINE, ".nfs0001", "my notes"):
-        nodes.note(Path("outputs/bad-nodes"), name, "broken")
+        restarts.note(Path("outputs/bad-nodes"), name, "broken")
     assert submit({}) == 0
     assert "#SBATCH --exclude=node-1\n" in capsys.readouterr().out
 

@@ -31,10 +31,10 @@ IN_TEXT = re.compile(rf"(?<![\w.}}-])({FILES})(?!\w)|(?<![\w-])(island|step)-(?!
 IN_PATH = re.compile(rf"(^|/)({WORDS})(/|$)")
 
 OTHER_FOLDERS = {
-    "util/atomic.py": {".lock"},  # of a corpus
-    "data/missing_corpus.py": {"state.json"},  # of a Hugging Face dataset, as in the next three
-    "data/preparing/inputs.py": {"state.json"},
-    "data/preparing/tables.py": {"state.json"},
+    "util/files.py": {".lock"},  # of a corpus
+    "data/manifest.py": {"state.json"},  # of a Hugging Face dataset, as in the next three
+    "data/preparing/sources.py": {"state.json"},
+    "data/preparing/documents.py": {"state.json"},
     "data/preparing/writer.py": {"state.json"},
     "hub/setup/folder.py": {".lock"},  # of the folder that `hub init` writes
 }

@@ -14,7 +14,7 @@ from torchtitan_diloco.hub.storage.journal import with_checksum
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.outer.history.amendments import differences
 from torchtitan_diloco.store.folder import HubPaths, StepPaths
-from torchtitan_diloco.store.hub_terms import FORMAT, stored_terms
+from torchtitan_diloco.store.hub_state import FORMAT, stored_terms
 from torchtitan_diloco.store.migrations.settings import migrate_settings
 from torchtitan_diloco.store.model_record import ModelRecord, _checksum
 

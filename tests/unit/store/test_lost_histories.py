@@ -7,16 +7,14 @@ import pytest
 from harness.events import events
 from tests.unit.workflows.export.test_average import Site
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.observe.publishers import IslandPublisher
+from torchtitan_diloco.observe.milestone_command import IslandPublisher
 from torchtitan_diloco.outer.history import lineage
-from torchtitan_diloco.outer.history.origin import Takeover
-from torchtitan_diloco.store.command_progress import Progress, ancestry
+from torchtitan_diloco.outer.history.lineage import Takeover
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.events import Trace
-from torchtitan_diloco.store.lost_histories import record_loss
-from torchtitan_diloco.store.milestones import MilestoneWriter, milestones
+from torchtitan_diloco.store.milestones import MilestoneWriter, Progress, ancestry, list_milestones
 from torchtitan_diloco.store.outer_state import write_outer
-from torchtitan_diloco.store.rollbacks import discard_lost
+from torchtitan_diloco.store.rollbacks import discard_lost, record_loss
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 from torchtitan_diloco.workflows.export.checkpoints import newest, stored_states
 from torchtitan_diloco.workflows.run.rollback import LocalRollback
@@ -112,7 +110,7 @@ def test_the_final_state_replaces_an_earlier_one_of_the_same_step(site):
     keeper = IslandMilestones(writer, lambda step: step, Trace(None, 0, ""))
     for _ in range(2):
         keeper.keep_final(50)
-    assert milestones(writer.folder)[-1].outer["slot"] == final.slot
+    assert list_milestones(writer.folder)[-1].outer["slot"] == final.slot
     assert len(list(writer.folder.glob("discarded/*"))) == 1
 
 

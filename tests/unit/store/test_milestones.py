@@ -20,13 +20,13 @@ from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.store.milestones import (
     MilestoneWriter,
-    milestones,
+    list_milestones,
     set_aside_after,
     step_at,
     thin_out,
@@ -44,7 +44,7 @@ def offer(writer, step):
 
 
 def steps(folder):
-    return [one.step for one in milestones(folder)]
+    return [one.step for one in list_milestones(folder)]
 
 
 def test_a_jump_over_the_interval_is_not_skipped_and_a_restart_repeats_nothing(tmp_path):
@@ -148,7 +148,7 @@ def test_an_island_links_the_global_state_of_its_checkpoints(run):
         == [e["step"] for e in events(run / "island-0", "milestone")]
         == [4, 8, 12, 14]
     )
-    last = milestones(folder / "milestones")[-1]
+    last = list_milestones(folder / "milestones")[-1]
     description, tensors = last.load()
     assert sorted(tensors) == ["anchor.0", "anchor.1", "momentum.0", "momentum.1"]
     assert description["outer"] == last.outer and run_positions(last.outer)
@@ -231,7 +231,7 @@ def test_several_gateways_write_a_milestone_that_one_process_reads(tmp_path):
         hub.stop()
         thread.join()
     facts(tmp_path, "gateways")
-    first = milestones(run / "island-0/checkpoint/milestones")[0]
+    first = list_milestones(run / "island-0/checkpoint/milestones")[0]
     assert any("@" in name for name in first.files) and "anchor.1" in first.load()[1]
     assert evaluate(run, "--step", "4")["loss"] == pytest.approx(validations(run)[4], rel=1e-3)
 

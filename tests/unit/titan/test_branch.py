@@ -13,8 +13,8 @@ from tests.helpers.event_schema import problems
 from tests.helpers.held_out_run import add_source, validations, write_run
 from tests.helpers.ledgers import merged_samples
 from torchtitan_diloco import cli
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import read_ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.store.branch_point import RECORD

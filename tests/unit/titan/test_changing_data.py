@@ -12,7 +12,7 @@ from tests.helpers.event_schema import problems
 from tests.helpers.held_out_run import evaluate, validations, write_run
 from tests.helpers.token_files import documents_of, write_folder, write_tokens
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.store.amendment_requests import ask

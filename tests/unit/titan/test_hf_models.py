@@ -12,13 +12,13 @@ from tests.helpers import held_out_run, hf_models, islands, tiny
 from tests.helpers.hf_models import FAMILIES, WINDOW, write_run
 from tests.helpers.team_project import exported, island_config, train_island
 from torchtitan_diloco import assets, cli
-from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.config.validation import titan
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.tensors import model_tensors
-from torchtitan_diloco.store.migrations.defaults import defaults_of
+from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.util.versions import INSTALL_TRANSFORMERS, V04, V05
 from torchtitan_diloco.workflows.export.model import BlankModel
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
@@ -223,7 +223,7 @@ def test_recomputation_and_compilation_change_no_loss(flags):
 @pytest.mark.titan03
 def test_compiled_layers_need_no_graph_for_the_data_and_may_have_more_than_eight():
     """Five kinds of layers need ten graphs, with and without gradients."""
-    from torchtitan_diloco.titan.hf import backend, graphs
+    from torchtitan_diloco.titan.hf import backend
 
     fields = write_run("olmo2", num_hidden_layers=5).config.to_dict()
     model = backend.model_config(fields).build()
@@ -234,7 +234,7 @@ def test_compiled_layers_need_no_graph_for_the_data_and_may_have_more_than_eight
     tokens = torch.zeros(1, 16, dtype=torch.long)
     torch.compiler.reset()
     with torch._dynamo.config.patch(recompile_limit=8):
-        graphs.allow_graphs(len(model.layers))
+        backend.allow_graphs(len(model.layers))
         for length in (8, 16):  # with and without a boundary
             for has_gradients in (True, False):
                 with torch.set_grad_enabled(has_gradients):
@@ -328,7 +328,7 @@ def test_a_config_cannot_name_a_kernel_to_download():
         "_attn_implementation": "a/b",
         "attn_implementation": "a/b",
     }
-    assert "a/b" not in hf_fields.settings(document)["model.hf_fields"]
+    assert "a/b" not in hf_config.settings(document)["model.hf_fields"]
 
 
 @pytest.mark.parametrize(

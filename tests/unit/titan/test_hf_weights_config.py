@@ -9,7 +9,7 @@ from tests.helpers.hf_models import SIZES, write_run
 from tests.helpers.team_project import train_island
 from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.hf.equivalence import effective_changes
+from torchtitan_diloco.titan.hf.comparison import effective_changes
 from torchtitan_diloco.util.versions import V04, V05
 
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")]

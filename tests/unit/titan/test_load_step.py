@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchtitan_diloco.titan.checkpoint.load_step import LoadStepCheck
+from torchtitan_diloco.titan.checkpoint.selection import LoadStepCheck
 
 
 @pytest.mark.parametrize(

@@ -12,13 +12,12 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tests.helpers import islands, tiny
 from tests.helpers.checkpointed_island import config_of, train
 from tests.helpers.text_data import numbered, text_loader, text_options
-from torchtitan_diloco.observe.metric_history import POINTS, thinned
-from torchtitan_diloco.observe.wandb_run import RUN_ID, WandbWriter
+from torchtitan_diloco.observe.wandb_run import POINTS, RUN_ID, WandbWriter, thinned
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.titan import method_setup
 from torchtitan_diloco.titan.api import metrics
+from torchtitan_diloco.titan.metrics import WandbCurves
 from torchtitan_diloco.titan.validation import IslandValidator
-from torchtitan_diloco.titan.wandb_curves import WandbCurves
 
 
 @pytest.fixture(autouse=True)

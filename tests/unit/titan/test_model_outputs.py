@@ -12,9 +12,7 @@ from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
 from tests.helpers import team_project
 from tests.helpers.team_project import PROJECT, island_config
 from torchtitan_diloco.outer.history.amendments import differences, differing_values
-from torchtitan_diloco.outer.identity import as_settings
-from torchtitan_diloco.outer.model_outputs import SETTING
-from torchtitan_diloco.outer.spec import describe_differences
+from torchtitan_diloco.outer.spec import SETTING, as_settings, describe_differences
 from torchtitan_diloco.titan.model import outputs
 
 sys.path.append(str(PROJECT))

@@ -14,10 +14,10 @@ from tests.helpers.held_out_run import evaluate, validations, write_run
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import ModelConfig
-from torchtitan_diloco.data.reading.context_length import longest_sequence
+from torchtitan_diloco.data.reading.branches import longest_sequence
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.model_record import LONGEST_SEQUENCE, ModelRecord
@@ -141,7 +141,7 @@ def test_freezing_a_module_does_not_change_the_outputs(stopped, tmp_path):
 def test_a_users_model_is_compared_by_what_its_code_builds(tmp_path: Path) -> None:
     from torchtitan.models.common.moe import MoE
 
-    from torchtitan_diloco.outer.identity import changed
+    from torchtitan_diloco.outer.spec import changed
     from torchtitan_diloco.titan.model.identity import architecture
     from torchtitan_diloco.titan.model.spec import model_spec
 

@@ -13,8 +13,7 @@ from tests.helpers import forked_ranks, islands, tiny, titan_02
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.checkpoint.titan_02 import current_name
-from torchtitan_diloco.titan.checkpoint.weight_files import dcp_headers
+from torchtitan_diloco.titan.checkpoint.initial_tensors import current_name, dcp_headers
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.export.model import BlankModel
 

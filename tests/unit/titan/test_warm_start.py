@@ -18,9 +18,8 @@ from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.titan.checkpoint.initial_tensors import Wanted, match_dcp
+from torchtitan_diloco.titan.checkpoint.initial_tensors import Wanted, dcp_headers, match_dcp
 from torchtitan_diloco.titan.checkpoint.warm_start import go_on_reading, names_in
-from torchtitan_diloco.titan.checkpoint.weight_files import dcp_headers
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")

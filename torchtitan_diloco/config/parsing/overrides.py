@@ -7,16 +7,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, is_dataclass
 from typing import Any
 
-from torchtitan_diloco.config.parsing.suggestions import unknown_key
 from torchtitan_diloco.config.parsing.titan_02 import (
     FAULT_TOLERANCE_MOVED,
     FAULT_TOLERANCE_RETIRED,
     MOVED,
     RETIRED,
 )
+from torchtitan_diloco.config.parsing.values import unknown_key
 from torchtitan_diloco.config.schema.fields import keys, schema_name, sections
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.plugin_options import TABLES, is_option
+from torchtitan_diloco.outer.registry import TABLES, is_option
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,36 +1,57 @@
 """Reads parsed TOML into a `Layer`, reporting every key that is unknown, wrong, retired or not allowed there."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
+from dataclasses import MISSING, dataclass, field, fields
 from typing import Any
 
-from torchtitan_diloco.config.parsing.deferred import Deferred, depends_on_others
-from torchtitan_diloco.config.parsing.layers import Layer, Where
-from torchtitan_diloco.config.parsing.suggestions import unknown_item_key, unknown_key, unknown_section
+from torchtitan_diloco.config.parsing.layers import Layer, Where, place
 from torchtitan_diloco.config.parsing.titan_02 import (
+    FAULT_TOLERANCE_MOVED,
+    FAULT_TOLERANCE_RETIRED,
     HARMLESS,
     MOVED,
     NAME_MODULES,
     RENAMED_MODULES,
     RETIRED,
     SUBSTITUTES,
+    Deferred,
     Moved,
+    depends_on_others,
 )
 from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
-from torchtitan_diloco.config.parsing.values import WrongValue, check_value, describe
+from torchtitan_diloco.config.parsing.values import (
+    WrongValue,
+    check_value,
+    describe,
+    near_item_keys,
+    nearest_choice,
+    parse_text,
+    unknown_item_key,
+    unknown_key,
+    unknown_section,
+)
 from torchtitan_diloco.config.schema.fields import (
     Kind,
     is_array_of_tables,
     keys,
     kinds,
+    put,
     required,
     schema_name,
     sections,
 )
+from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
+from torchtitan_diloco.config.traits import transport_options
+from torchtitan_diloco.config.validation.consistency import OWN_KEY, why_shared
 from torchtitan_diloco.config.validation.errors import Problems
 from torchtitan_diloco.config.validation.ranges import TABLE_RANGES
 from torchtitan_diloco.errors import Finding
-from torchtitan_diloco.outer.plugin_options import TABLES, is_option
+from torchtitan_diloco.outer.optim.registry import outer_optimizer
+from torchtitan_diloco.outer.registry import OUTER, TABLES, build_options, is_option, options_in
+
+# JOINED reader
 
 Refusal = Callable[[str], str | None]
 """Key -> reason it is not allowed here, or None."""
@@ -278,3 +299,257 @@ class Reader:
 def _has_old_keys(key: str) -> bool:
     """Whether a table outside the schema contains retired or moved v0.2 keys."""
     return any(old.startswith(f"{key}.") for old in (*RETIRED, *MOVED))
+
+
+# JOINED options
+# Check the tables of plug-in options, once the settings that name the plug-ins are known.
+
+Problem = tuple[Where | None, str, str]
+"""A location, a key and a message."""
+
+
+class Text(str):
+    """An option from the command line, whose type is not known yet."""
+
+
+def declared_options(setting: str, name: str) -> type | None:
+    """Import a plug-in and return its dataclass of options, if any. Raises ValueError if the plug-in is unusable."""
+    options = outer_optimizer(name).options if setting == OUTER else transport_options(name)
+    try:
+        if options and any((kind.item or kind).table for kind in kinds(options).values()):
+            raise TypeError("a field is a dataclass")
+    except (TypeError, ValueError, NameError) as error:
+        raise ValueError(
+            f'the plug-in "{name}" has an option of an unsupported type ({error}); use bool, int, float, str, '
+            "Literal, a list of one of these, or one of these | None"
+        ) from error
+    return options
+
+
+def default_options(table: str, options: type | None) -> dict[str, Any]:
+    """Return the defaults by dotted key. They are compared too, since two versions of a plug-in may differ in them."""
+    if options is None:
+        return {}
+    return {
+        f"{table}.{field.name}": field.default
+        if field.default_factory is MISSING
+        else field.default_factory()
+        for field in fields(options)
+        if field.name not in required(options)
+    }
+
+
+def convert_options(table: str, options: type | None, owner: str, layer: Layer) -> Iterator[Problem]:
+    """Give a layer's options their types, and remove the invalid ones. ``owner`` names the plug-in in messages."""
+    known: dict[str, Kind] = kinds(options) if options else {}
+    for name, value in options_in(layer.values, table).items():
+        key = f"{table}.{name}"
+        try:
+            if options is None or not known:
+                raise WrongValue(f"{owner} has no options; remove it")
+            if name not in known:
+                raise WrongValue(unknown_item_key(name, table, options))
+            is_text = isinstance(value, Text)
+            layer.values[key] = (
+                parse_text(known[name], str(value)) if is_text else check_value(known[name], value)
+            )
+        except WrongValue as error:
+            del layer.values[key]
+            layer.bad.add(key)
+            yield layer.where.get(key), key, str(error)
+
+
+def suggest_options(table: str, options: type, layers: Sequence[Layer], problems: Problems) -> None:
+    """Add the options to the suggestions for unknown keys beside their table, which were reported before the import."""
+    section = table.rpartition(".")[0]
+    for key in {key for layer in layers for key in layer.bad if key.rpartition(".")[0] == section}:
+        problems.reword(key, unknown_key(key), unknown_key(key, kinds(options)))
+
+
+def broken_options(table: str, options: type, owner: str, layers: Sequence[Layer]) -> Iterator[Problem]:
+    """Yield the missing options of one island, or else the error of the dataclass's ``__post_init__``."""
+    values = {name: value for layer in layers for name, value in options_in(layer.values, table).items()}
+    if any(key.startswith(table) for layer in layers for key in layer.bad):
+        return
+    missing = [name for name in required(options) if name not in values]
+    for name in missing:
+        yield None, f"{table}.{name}", f"is missing; {owner} needs it"
+    try:
+        if not missing:
+            build_options(options, values)
+    except (ValueError, AssertionError) as error:
+        message = str(error) or f"{owner} refuses these values"
+        names = sorted(values, key=lambda name: name not in message)  # it usually names the option
+        places = (place(f"{table}.{name}", layers) for name in names)
+        yield next(filter(None, places), None), table, message
+
+
+# JOINED fault_tolerance
+# TorchTitan v0.2's [fault_tolerance] table, semi-synchronous training with TorchFT, as our own settings.
+
+SECTION = "fault_tolerance"
+_DEFAULT_SYNC_STEPS = 5
+"""TorchTitan v0.2's default for ``sync_steps``."""
+
+
+def read_fault_tolerance(reader: Reader, written: Any) -> None:
+    """Translate the table into the reader's layer. Call after reading the other sections."""
+    here = (*reader.root, SECTION)
+    if not isinstance(written, dict):
+        reader.problem(here, f"must be a table, written [{SECTION}], got {describe(written)}")
+        return
+    enable = written.get("enable")
+    if not isinstance(enable, bool):
+        what = "is missing" if enable is None else f"must be true or false, got {describe(enable)}"
+        reader.problem(
+            (*here, "enable"),
+            f"{what}; true converts the table to [semi_sync], and false ignores it",
+        )
+    known = [f"{SECTION}.enable", *FAULT_TOLERANCE_MOVED, *FAULT_TOLERANCE_RETIRED]
+    for name, value in written.items():
+        key, path = f"{SECTION}.{name}", (*here, name)
+        if key not in known:
+            near = nearest_choice(key, known)
+            reader.problem(path, f"unknown key; did you mean {near}?" if near else "unknown key")
+        elif key in FAULT_TOLERANCE_MOVED and enable:
+            reader.moved(path, value, FAULT_TOLERANCE_MOVED[key])
+        elif key in FAULT_TOLERANCE_RETIRED and enable:
+            harmless, remedy = FAULT_TOLERANCE_RETIRED[key]
+            if type(value) is type(harmless) and value == harmless:
+                reader.note(path, "has no effect: it matches the current behaviour", "remove it")
+            else:
+                reader.problem(path, remedy)
+    if enable is False:
+        reader.note(here, 'is switched off (enable = false): semi_sync.method = "none" unless it is written')
+        if "semi_sync.method" not in reader.layer.values:
+            reader.layer.put("semi_sync.method", "none", reader.at((*here, "enable")))
+    elif enable:
+        _complete(reader, written)
+
+
+def _complete(reader: Reader, written: dict[str, Any]) -> None:
+    """Apply v0.2's defaults to an enabled table."""
+    here = (*reader.root, SECTION)
+    if "semi_sync_method" not in written and "semi_sync.method" not in reader.layer.values:
+        reader.layer.put("semi_sync.method", "sync", reader.at(here))
+        reader.note(
+            here, 'has no semi_sync_method: semi_sync.method = "sync", which averages gradients in every step'
+        )
+    if "sync_steps" not in written and "semi_sync.sync_every" not in reader.layer.values:
+        reader.layer.put("semi_sync.sync_every", _DEFAULT_SYNC_STEPS, reader.at(here))
+        reader.note(here, f"leaves sync_steps to its default: semi_sync.sync_every = {_DEFAULT_SYNC_STEPS}")
+    total = reader.layer.values.get("training.global_batch_size", -1)
+    islands = reader.layer.values.get("semi_sync.num_islands", 1)
+    if total > 0 and islands > 1 and total % islands == 0:
+        key = ("training", "global_batch_size")
+        reader.layer.put("training.global_batch_size", total // islands, reader.at((*reader.root, *key)))
+        reader.note(
+            (*reader.root, *key),
+            f"({total}) counted all islands with [{SECTION}]; it is read as {total // islands} per island",
+            "write that value when you move to [semi_sync]",
+        )
+
+
+# JOINED islands
+# The [[islands]] tables: one layer of settings each, over those that all islands share.
+
+KEY = "islands"
+
+
+@dataclass(slots=True)
+class Island:
+    """A parsed [[islands]] table and its settings."""
+
+    table: IslandTable
+    layer: Layer
+    where: Where | None
+    """Where the table begins."""
+    notes: list[str] = field(default_factory=list)
+    deferred: list[Deferred] = field(default_factory=list)
+
+    def world(self) -> int | None:
+        """Return the island's world size, or None if unspecified."""
+        return None if self.table.ranks is None else self.table.nodes * self.table.ranks
+
+
+def read_islands(
+    problems: Problems, written: Any, lines: dict[KeyPath, int], otherwise: Where | None = None
+) -> list[Island]:
+    """Read the tables in order, adding errors to ``problems``."""
+    if not isinstance(written, list):
+        got = describe(written)
+        problems.add(
+            lines.get((KEY,), otherwise), KEY, f"must be an array of tables, written [[islands]], got {got}"
+        )
+        return []
+    found = []
+    taken: set[int] = set()
+    nameless: list[IslandTable] = []
+    for i, entry in enumerate(written):
+        root: KeyPath = (KEY, i)
+        layer = Layer()
+        reader = Reader(problems, layer, lines, otherwise=otherwise, root=root, refusal=why_shared)
+        values = None
+        if isinstance(entry, dict):
+            own = {name: value for name, value in entry.items() if name in kinds(IslandTable)}
+            typos = {name: _suggestion(name, value, root) for name, value in entry.items() if name not in own}
+            for name, message in typos.items():
+                if message:
+                    reader.problem((*root, name), message)
+            reader.read({name: entry[name] for name, message in typos.items() if not message})
+            values = reader.fields(IslandTable, own, root)
+        else:
+            reader.problem(root, f"must be a table, written [[islands]], got {describe(entry)}")
+        table = IslandTable(**(values or {"id": 0}), settings=layer.values)
+        if values is None:
+            nameless.append(table)
+        else:
+            taken.add(table.id)
+        found.append(Island(table, layer, reader.at(root), reader.notes, reader.deferred))
+    # Keep placeholders for tables without an id, so that later indexes stay correct.
+    free = (number for number in range(len(found)) if number not in taken)
+    for table, number in zip(nameless, free, strict=False):
+        table.id = number
+    _check(problems, found)
+    return found
+
+
+def _suggestion(name: str, value: Any, root: KeyPath) -> str:
+    """Return a suggestion if the key resembles an island table key, which is likelier than a run setting."""
+    if (
+        name in kinds(RunConfig)
+        or isinstance(value, dict)
+        or not near_item_keys(name, dotted(root), IslandTable)
+    ):
+        return ""
+    return unknown_item_key(name, dotted(root), IslandTable)
+
+
+def for_island(config: RunConfig, number: int) -> RunConfig:
+    """The configuration of one island of a run, from that of the run as a whole. KeyError if there is no such table."""
+    own = deepcopy(config)
+    own.island.id = number
+    if config.islands:
+        table = {table.id: table for table in config.islands}[number]
+        own.island.name = table.name or own.island.name
+        for key, value in table.settings.items():
+            put(own, OWN_KEY.get(key, key), deepcopy(value))
+    return own
+
+
+def island_configs(config: RunConfig) -> list[RunConfig]:
+    """Return the configuration of each [[islands]] table, or only ``config`` if there are none."""
+    return [for_island(config, number) for number in config.table_ids] or [config]
+
+
+def _check(problems: Problems, islands: list[Island]) -> None:
+    first: dict[int, str] = {}
+    for i, island in enumerate(islands):
+        key, where, number = f"{KEY}[{i}].id", island.layer.where.get("id"), island.table.id
+        if number in first:
+            problems.add(
+                where, key, f"({number}) is already that of {first[number]}; give each island its own"
+            )
+        first.setdefault(number, f"{KEY}[{i}]")
+        if number < 0:
+            island.layer.bad.add("island.id")  # already reported for the table

@@ -9,19 +9,22 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
-from torchtitan_diloco.config.parsing.suggestions import nearest_choice
+from torchtitan_diloco.config.parsing.values import nearest_choice
 from torchtitan_diloco.config.schema.fields import get
-from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.config.schema.titan_names import (
+from torchtitan_diloco.config.schema.ranges import (
     ADDITIONS,
     NEW_TEXT_MODELS,
     TABLE,
     is_user_base,
     text_models,
 )
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan import Shape
+from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
+from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.util.versions import INSTALL_04, V04, installed
+
+# JOINED catalog
 
 ATTENTION_SUFFIXES = {"_flex_attn": "flex", "_flex": "flex", "_varlen_attn": "varlen", "_varlen": "varlen"}
 """v0.2 named the attention in the flavor; 0.3.0 passes it to the registry."""
@@ -110,3 +113,31 @@ def own_component(config: RunConfig, name: str) -> str:
     from torchtitan_diloco.titan.generate_catalog import overriding_class
 
     return overriding_class(config, name)
+
+
+# JOINED own_tokenizer
+# Decide what can be checked of a tokenizer class that job.base brings.
+
+
+def own_tokenizer(config: RunConfig) -> str:
+    """Return the name of job.base's tokenizer class if it may encode otherwise than TorchTitan's, and otherwise ""."""
+    return own_component(config, "tokenizer")
+
+
+def lacks_tokenizer_files(config: RunConfig) -> bool:
+    """Return whether the user's tokenizer class has no files of a format known here. Only that class can check them."""
+    try:
+        tokenizer_folder(config.model.hf_assets_path)
+    except Absent:
+        if own_tokenizer(config):
+            from torchtitan_diloco.titan.generate_catalog import loads_tokenizer_files  # slow: imports torch
+
+            return not loads_tokenizer_files(config)
+    return False
+
+
+def run_tokenizer_digest(config: RunConfig) -> str:
+    """Return what islands compare of the tokenizer. Errors as `tokenizer_folder`."""
+    return (
+        "that of job.base" if lacks_tokenizer_files(config) else tokenizer_digest(config.model.hf_assets_path)
+    )

@@ -4,19 +4,6 @@ slurm."""
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal
 
-from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
-from torchtitan_diloco.config.schema.gossip import GossipConfig
-from torchtitan_diloco.config.schema.guard import GuardConfig
-from torchtitan_diloco.config.schema.markers import (
-    KEPT,
-    OF_THE_RUN,
-    OF_THE_TABLE,
-    ONE_LIGHTHOUSE,
-    ONE_MODEL,
-    PER_ISLAND,
-    Agreed,
-    RunWide,
-)
 from torchtitan_diloco.config.schema.ranges import (
     AT_LEAST_0,
     AT_LEAST_1,
@@ -27,11 +14,17 @@ from torchtitan_diloco.config.schema.ranges import (
     GATEWAYS,
     HOST_AND_PORT,
     HTTP,
+    KEPT,
     MOST_WORKERS,
     NOT_EMPTY,
+    OF_THE_RUN,
+    OF_THE_TABLE,
     ONE_INTERFACE,
+    ONE_LIGHTHOUSE,
     ONE_LINE,
+    ONE_MODEL,
     ONE_WORD,
+    PER_ISLAND,
     POINT_IN_TIME,
     POSITIVE,
     SBATCH_OPTIONS,
@@ -41,18 +34,23 @@ from torchtitan_diloco.config.schema.ranges import (
     SLURM_TIME,
     SOURCE_WEIGHT,
     URLS,
+    Agreed,
+    RunWide,
     between,
     registered,
 )
 from torchtitan_diloco.config.schema.semi_sync import (
     CodecConfig,
+    DecoupledConfig,
+    GossipConfig,
+    GuardConfig,
     MergeConfig,
     OptimizerStateConfig,
     OuterConfig,
 )
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
 from torchtitan_diloco.outer.registry import METHOD, TRANSPORT
-from torchtitan_diloco.outer.stretch import MAX_STRETCH
+from torchtitan_diloco.outer.slots import MAX_STRETCH
 
 InputFormat = Literal[
     "auto", "file", "text", "lines", "jsonl", "json", "csv", "tsv", "tsv-unquoted", "parquet", "arrow"

@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
-from torchtitan_diloco.outer.plugin_options import TABLES, is_option
+from torchtitan_diloco.outer.registry import TABLES, is_option
 
 Marker = TypeVar("Marker")
 

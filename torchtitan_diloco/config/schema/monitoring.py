@@ -3,17 +3,21 @@
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from torchtitan_diloco.config.schema.markers import KEPT, Agreed
 from torchtitan_diloco.config.schema.ranges import (
     AT_LEAST_0,
     AT_LEAST_1,
+    KEPT,
     LONGEST_S,
     NOT_EMPTY,
+    SECONDS,
+    Agreed,
     at_least,
     between,
 )
 from torchtitan_diloco.config.schema.titan import LoaderConfig
 from torchtitan_diloco.store.folder import IslandPaths
+
+# JOINED monitoring
 
 
 @dataclass(kw_only=True, slots=True)
@@ -116,3 +120,59 @@ class DebugConfig:
     """Write the parameters at every send to `island-<id>/sends/`. Not in TorchTitan 0.2.2."""
     inject_faults: bool = False
     """Make a weight NaN when the file `island-<id>/inject` appears, which `chaos` creates. Not in TorchTitan 0.2.2."""
+
+
+# JOINED alerts
+# The TOML section for pushed alerts.
+
+QUEUE_S, STARTUP_S = 86400.0, 3600.0
+
+
+@dataclass(kw_only=True, slots=True)
+class AlertsConfig:
+    """[alerts]: where the hub or `run` sends alerts (docs/guides/monitoring.md#get-alerts); islands do not use it"""
+
+    webhook_file: str = ""
+    """File that holds the URL of a webhook, such as Slack's or Mattermost's. Only its owner may read it."""
+    ping_file: str = ""
+    """File that holds a URL which `hub serve` or `lighthouse` requests at intervals, so that a service such as
+    Healthchecks can report that it is gone. Only its owner may read it."""
+    ping_interval_s: Annotated[float, SECONDS] = 60.0
+    """Seconds between two requests of that URL."""
+    command: list[str] = field(default_factory=list)
+    """Program and arguments, run without a shell for each message, which arrives on standard input."""
+    ignore: list[str] = field(default_factory=list)
+    """Kinds of alert that are not sent."""
+    timeout_s: Annotated[float, SECONDS] = 30.0
+    """Seconds that the webhook or the command may take before the message is sent again."""
+    queue_s: Annotated[float, SECONDS] = QUEUE_S
+    """Seconds that an island may wait for its next job before `site_gone` is raised."""
+    startup_s: Annotated[float, SECONDS] = STARTUP_S
+    """Seconds that a running island may load, compile, save or validate without a step before `site_gone` is raised."""
+
+    @property
+    def has_receiver(self) -> bool:
+        return bool(self.webhook_file or self.command)
+
+
+# JOINED milestones
+# The TOML section for milestones.
+
+
+@dataclass(kw_only=True, slots=True)
+class MilestonesConfig:
+    """[milestones]: snapshots of the global state that outlive the checkpoints (docs/guides/long-runs.md#milestones)"""
+
+    interval: Annotated[int, AT_LEAST_0] = 0
+    """Steps of the run between two milestones; 0 = none. The hub keeps its first state at or after each multiple of the
+    interval. An island keeps the global state from its first checkpoint at or after that step. Both keep the final state,
+    even with 0."""
+    keep: Annotated[int, at_least(2, 0), KEPT] = 6
+    """Number of milestones kept beside the final models; older ones are spaced further apart. 0 = all."""
+    command: list[str] = field(default_factory=list)
+    """Program and arguments, run without a shell for each new milestone, with `DILOCO_MILESTONE_PATH` and
+    `DILOCO_MILESTONE_STEP` in its environment. The hub runs it if it holds the model, and otherwise one island does."""
+    island: Annotated[int, AT_LEAST_0] = 0
+    """The island that runs the command if no hub does."""
+    timeout_s: Annotated[float, SECONDS] = 21600.0
+    """Seconds after which the command is killed."""

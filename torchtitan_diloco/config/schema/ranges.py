@@ -4,15 +4,79 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from torchtitan_diloco.config.schema.titan_names import PIPELINE_SCHEDULES, is_schedule
+from torchtitan_diloco import assets
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.outer import registry
 from torchtitan_diloco.outer.samples.assignment import expand
-from torchtitan_diloco.util import times
-from torchtitan_diloco.util.times import epoch_seconds
+from torchtitan_diloco.util import units
+from torchtitan_diloco.util.units import epoch_seconds
+from torchtitan_diloco.util.versions import V04, V05
+
+# JOINED titan_names
+# Names that TorchTitan 0.3 and torch take for some settings, known without importing them; a test compares them.
+
+TABLE = Path(assets.__file__).parent / "torchtitan.json"
+"""The catalog of models and config functions; see `catalog`."""
+ADDITIONS = TABLE.with_name("torchtitan_05.json" if V05 else "torchtitan_04.json")
+"""The families and flavors that 0.4 or 0.5 adds. Everything else means there what it does on 0.3."""
+
+TEXT_MODELS = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
+"""Modules of `torchtitan.models` that are trained here, and whose config functions can be a base."""
+
+NEW_TEXT_MODELS = ("deepseek_v4", "muse_spark")
+"""Those that TorchTitan 0.4 adds."""
+
+TRANSFORMERS = "transformers"
+"""The model.name of a model that TorchTitan's backend for that package builds from a config.json."""
+
+CHAT = "chat"
+"""The data set whose path is a file of conversations."""
+
+DATASETS = ("c4", "c4_test", "c4_validation")
+"""Data sets of TorchTitan's own loader."""
+
+TEST_SET = "tests/assets/c4_test"
+"""Path of "c4_test", relative to the working directory; the other data sets are downloaded."""
+
+PIPELINE_SCHEDULES = (
+    "1F1B",
+    "Interleaved1F1B",
+    "GPipe",
+    "LoopedBFS",
+    "InterleavedZeroBubble",
+    "PipelineScheduleSingle",
+    "PipelineScheduleMulti",
+    "ZBVZeroBubble",
+    "DualPipeV",
+)
+"""Schedule names of torch.distributed.pipelining (case-insensitive)."""
+
+
+def text_models() -> tuple[str, ...]:
+    """Names that model.name can have with the installed TorchTitan."""
+    return TEXT_MODELS + NEW_TEXT_MODELS if V04 else TEXT_MODELS
+
+
+def is_user_base(name: str) -> bool:
+    """Whether job.base names a function in the user's module, as "module:function"."""
+    return ":" in name
+
+
+def is_dataset(name: str) -> bool:
+    """Whether TorchTitan's loader has this data set (case-insensitive)."""
+    return name.lower() in (*DATASETS, CHAT)
+
+
+def is_schedule(name: str) -> bool:
+    """Whether torch has this pipeline schedule."""
+    return name.lower() in {schedule.lower() for schedule in PIPELINE_SCHEDULES}
+
+
+# JOINED ranges
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +209,7 @@ POINT_IN_TIME = Range(
     'a date and time such as "2026-03-01T18:00:00", or epoch seconds',
 )
 SLURM_TIME = Range(
-    lambda v: not v or (bool(times.seconds(v)) and not CONTROL.search(v)),
+    lambda v: not v or (bool(units.seconds(v)) and not CONTROL.search(v)),
     "a walltime of more than 0, D-HH:MM:SS or HH:MM:SS",
 )
 SHELL_LINES = Range(lambda v: not any(CONTROL.search(line) for line in v), "shell lines, one in each string")
@@ -171,3 +235,60 @@ def is_share(ranges: str) -> bool:
 
 
 CORPUS_SHARE = Range(lambda v: not v or is_share(v), SHARE_FORM)
+
+# JOINED markers
+# What a field of the schema may declare beside its range, as in ``seed: Annotated[int, AT_LEAST_0, Agreed(why)]``.
+#
+# The marker of a section applies to all of its keys. ``fields.declared`` collects the markers of one class.
+
+
+@dataclass(frozen=True, slots=True)
+class Agreed:
+    """All islands must have the same value, which is compared when an island joins."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class Lockstep:
+    """Islands must have the same value if they train in lock step, with ``semi_sync.method = "sync"``."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class RunWide:
+    """An [[islands]] table cannot set the key, although islands do not compare it."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class PerIsland:
+    """Islands may differ in this section, although they must agree on the one around it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """A run keeps the default that it began with, because the key decides its mathematics or its data, or deletes files.
+
+    A section within it that is ``PerIsland`` follows the release.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class OfRule:
+    """Only the merge rule of this name reads the key, from the ``MergeContext`` field of the same name."""
+
+    name: str
+
+
+KEPT = Kept()
+PER_ISLAND = PerIsland()
+
+ONE_MODEL = "islands exchange the parameters of one model"
+OF_THE_RUN = "it applies to the whole run"
+OF_THE_TABLE = "the [[islands]] table itself sets it"
+ONE_LIGHTHOUSE = "the islands of a run share one Lighthouse"
+SAME_UPDATE = "every island makes the same optimizer step"
+SAME_SHARDS = "rank r of every island holds the same shards"

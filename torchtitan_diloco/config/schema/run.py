@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Self
 
-from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.schema.diloco import (
     DataConfig,
     DataSource,
@@ -17,7 +16,15 @@ from torchtitan_diloco.config.schema.diloco import (
     TransportConfig,
     WalltimeConfig,
 )
-from torchtitan_diloco.config.schema.markers import (
+from torchtitan_diloco.config.schema.monitoring import (
+    AlertsConfig,
+    DebugConfig,
+    MetricsConfig,
+    MilestonesConfig,
+    ProfilingConfig,
+    ValidationConfig,
+)
+from torchtitan_diloco.config.schema.ranges import (
     KEPT,
     OF_THE_RUN,
     SAME_SHARDS,
@@ -26,14 +33,6 @@ from torchtitan_diloco.config.schema.markers import (
     Lockstep,
     RunWide,
 )
-from torchtitan_diloco.config.schema.milestones import MilestonesConfig
-from torchtitan_diloco.config.schema.monitoring import (
-    DebugConfig,
-    MetricsConfig,
-    ProfilingConfig,
-    ValidationConfig,
-)
-from torchtitan_diloco.config.schema.quantize import QuantizeConfig
 from torchtitan_diloco.config.schema.titan import (
     ActivationCheckpointConfig,
     CheckpointConfig,
@@ -46,6 +45,7 @@ from torchtitan_diloco.config.schema.titan import (
     ModelConfig,
     OptimizerConfig,
     ParallelismConfig,
+    QuantizeConfig,
     TrainingConfig,
 )
 

@@ -3,21 +3,27 @@
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
 
-from torchtitan_diloco.config.schema.markers import OfRule
 from torchtitan_diloco.config.schema.ranges import (
     AT_LEAST_0,
     AT_LEAST_1,
     BELOW_1,
     CODEC_BLOCK,
+    GUARD_THRESHOLD,
     OUTER_LR,
     PATTERN,
     POSITIVE,
     POSITIVE_SHARE,
+    SECONDS,
+    SHARE,
+    OfRule,
+    between,
     registered,
 )
-from torchtitan_diloco.outer.optim.adaptive import FADE
+from torchtitan_diloco.outer.optim.schedule import FADE
+from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.registry import MERGE, OUTER, WIRE
-from torchtitan_diloco.outer.shares import Weight
+
+# JOINED semi_sync
 
 
 @dataclass(kw_only=True, slots=True)
@@ -143,3 +149,89 @@ class CodecConfig:
         """Whether whoever encodes the merged delta keeps a residual."""
         wanted = self.error_feedback if self.result_feedback is None else self.result_feedback
         return wanted and self.result_wire not in ("exact", "fp32")
+
+
+# JOINED decoupled
+# The [semi_sync.decoupled] section.
+
+
+@dataclass(kw_only=True, slots=True)
+class DecoupledConfig:
+    """[semi_sync.decoupled]: options of `semi_sync.method = "decoupled"`"""
+
+    quorum: Annotated[int, AT_LEAST_1] = 1
+    """Complete uploads that a merge needs (K). If fewer islands are training, one upload from each of them is enough."""
+    grace: Annotated[float, AT_LEAST_0] = 1.0
+    """Scale of the adaptive window in which the hub waits for more uploads after the quorum; 0 = merge at once."""
+    staleness_discount: Annotated[float, AT_LEAST_0] = 1.0
+    """A delta that is s versions old has its weight divided by 1 + s x this value; 0 = no discount, as in the paper."""
+    max_staleness: Annotated[int, between(0, 500)] = 8
+    """A delta is dropped if its fragment has advanced by more than this many versions since the delta's base version."""
+    apply: Literal["rebase", "overwrite"] = "rebase"
+    """When a result arrives, "rebase" keeps the local progress that has not been sent yet; "overwrite" discards it, as in
+    the paper."""
+    replay: str = ""
+    """Folder of a finished local run whose event tape this run reproduces (`run --replay`); "" = none."""
+
+    def discount(self, staleness: int) -> float:
+        """Return the share of its weight that a delta keeps if it is this many versions old."""
+        return 1 / (1 + self.staleness_discount * staleness)
+
+
+# JOINED gossip
+# The [semi_sync.gossip] section.
+
+
+@dataclass(kw_only=True, slots=True)
+class GossipConfig:
+    """[semi_sync.gossip]: Factored Gossip DiLoCo"""
+
+    mix1: Literal["global", "pair", "none"] = "global"
+    """Which islands average their parameters (Mix1) while the inner steps continue: all, random pairs or none."""
+    mix2: Literal["global", "pair", "none", "adaptive"] = "pair"
+    """Which islands average their deltas (Mix2) while training waits: all, random pairs or none; "adaptive" = pairs, but
+    only while the Jensen-Shannon (JS) distance exceeds `js_threshold`."""
+    mix2_subset: Literal["all", "auto"] | list[str] = "all"
+    """Blocks of the model that Mix2 averages: "all", "auto" (ranked by JS distance), or patterns such as
+    ["tok_embeddings", "layers.[01]"]."""
+    mix2_fraction: Annotated[float, SHARE] = 0.43
+    """Largest share of the parameters that `mix2_subset = "auto"` selects."""
+    js_probe_every: Annotated[int, AT_LEAST_0] = 10
+    """Rounds between measurements of the Jensen-Shannon (JS) distance between the islands; 0 = off."""
+    js_threshold: Annotated[float, AT_LEAST_0] = 0.1
+    """JS distance above which `mix2 = "adaptive"` runs Mix2."""
+    wait_s: Annotated[float, SECONDS] = 3600.0
+    """Seconds to wait for a live partner to reach a mix before continuing without it."""
+
+    @property
+    def guided(self) -> bool:
+        """Whether Mix2 depends on the JS distance."""
+        return self.mix2 == "adaptive" or self.mix2_subset == "auto"
+
+
+# JOINED guard
+# The [semi_sync.guard] section.
+
+
+@dataclass(kw_only=True, slots=True)
+class GuardConfig:
+    """[semi_sync.guard]: the tests of this island's loss and of its deltas' norms; islands may differ in it"""
+
+    mode: Literal["reject", "warn", "off"] = "reject"
+    """Leave an outlier out of the merge and reset the island from the anchor; only raise an alert; or measure nothing."""
+    threshold: Annotated[float, GUARD_THRESHOLD] = 5.0
+    """A delta is an outlier above this multiple of the other islands' norms and of the recent ones
+    (docs/guides/guard.md)."""
+    max_rejections: Annotated[int, AT_LEAST_0] = 5
+    """Rejections after which the island exits, unless it has contributed for a sync interval in between; 0 = no limit.
+    A large delta with a healthy loss does not count."""
+    loss_rise: Annotated[float, AT_LEAST_0] = 0.2
+    """Progress is an outlier if the island's loss exceeds the global model's on the same batches by this many nats per
+    token, and does not recover within 32 steps or half a sync interval; 0 = judge by the norm alone."""
+    skip_bad_steps: bool = False
+    """Skip the update of a step whose loss or gradient norm is more than 6 standard deviations above the last 128 steps'
+    mean, whatever `mode` is."""
+
+    @property
+    def judges_loss(self) -> bool:
+        return self.mode != "off" and self.loss_rise > 0

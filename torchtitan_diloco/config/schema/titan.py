@@ -4,19 +4,9 @@ A section lists the keys that TorchTitan 0.3.0 can still honour (``titan/transla
 is in ``config/parsing/titan_02.py``. Where a default differs from v0.2.2's, the docstring of the field says so and why.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Literal, NewType
 
-from torchtitan_diloco.config.schema.markers import (
-    KEPT,
-    OF_THE_RUN,
-    ONE_MODEL,
-    SAME_SHARDS,
-    SAME_UPDATE,
-    Agreed,
-    Lockstep,
-    RunWide,
-)
 from torchtitan_diloco.config.schema.ranges import (
     AT_LEAST_0,
     AT_LEAST_1,
@@ -24,17 +14,28 @@ from torchtitan_diloco.config.schema.ranges import (
     EDITION,
     FOLDER_NAME,
     FUNCTION_NAMES,
+    KEPT,
     NOT_EMPTY,
+    OF_THE_RUN,
+    ONE_MODEL,
     PATTERN,
     PIPELINE_SCHEDULE,
     POSITIVE,
+    SAME_SHARDS,
+    SAME_UPDATE,
     SECONDS,
     SHARE,
     TOKEN_COUNT,
     WHOLE_SECONDS,
+    Agreed,
+    Lockstep,
+    RunWide,
     at_least,
 )
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import IslandPaths
+
+# JOINED titan
 
 
 @dataclass(kw_only=True, slots=True)
@@ -438,3 +439,147 @@ class CommConfig:
     """Prefix of the flight recorder's files."""
     mode: Literal["default", "fake_backend", "local_tensor", "torchcomms"] = "default"
     """"fake_backend" and "local_tensor" are for dry runs; "torchcomms" is new in TorchTitan 0.3."""
+
+
+# JOINED quantize
+# TorchTitan v0.2.2's [quantize] tables: the options of the low-precision formats that ``model.converters`` names.
+
+
+@dataclass(kw_only=True, slots=True)
+class Float8LinearConfig:
+    """[quantize.linear.float8]"""
+
+    recipe_name: Literal["rowwise", "rowwise_with_gw_hp"] = "rowwise"
+    """Scaling recipe; TorchTitan 0.2.2's default, tensorwise, is gone in TorchTitan 0.3."""
+    filter_fqns: list[str] = field(default_factory=list)
+    """Modules left as they are; the output layer is called "lm_head"."""
+    emulate: bool = False
+    """Emulate on older hardware; not with compile."""
+
+
+@dataclass(kw_only=True, slots=True)
+class MXLinearConfig:
+    """[quantize.linear.mx]"""
+
+    fqns: list[str] = field(default_factory=list)
+    """Modules converted; none = all. TorchTitan 0.2.2 listed the excluded modules instead."""
+
+
+@dataclass(kw_only=True, slots=True)
+class MXGroupedConfig:
+    """[quantize.grouped_mm.mx]"""
+
+    recipe_name: Literal["mxfp8_rceil"] = "mxfp8_rceil"
+    """Scaling recipe."""
+    pad_multiple: Annotated[int, AT_LEAST_1] = 32
+    """Rows of one expert are padded to a multiple of this. Not in TorchTitan 0.2.2."""
+
+
+@dataclass(kw_only=True, slots=True)
+class LinearQuantizeConfig:
+    """[quantize.linear]: dense layers"""
+
+    float8: Float8LinearConfig = field(default_factory=Float8LinearConfig)
+    """Float8."""
+    mx: MXLinearConfig = field(default_factory=MXLinearConfig)
+    """MXFP8."""
+
+
+@dataclass(kw_only=True, slots=True)
+class GroupedQuantizeConfig:
+    """[quantize.grouped_mm]: the experts' grouped matrix products"""
+
+    mx: MXGroupedConfig = field(default_factory=MXGroupedConfig)
+    """MXFP8; float8 has no options."""
+
+
+@dataclass(kw_only=True, slots=True)
+class QuantizeConfig:
+    """[quantize]"""
+
+    linear: LinearQuantizeConfig = field(default_factory=LinearQuantizeConfig)
+    """Dense layers."""
+    grouped_mm: GroupedQuantizeConfig = field(default_factory=GroupedQuantizeConfig)
+    """Experts."""
+
+
+# JOINED shape
+# A decoder's architecture as plain numbers, and how [model] changes it.
+
+FAMILIES = ("llama3", "qwen3")
+"""Models that a `Shape` describes completely."""
+
+SHAPE_KEYS = (
+    "dim", "n_heads", "n_kv_heads", "head_dim", "ffn_dim", "rope_theta", "rope_scaling", "norm_eps", "max_seq_len",
+    "tie_embeddings",
+)  # fmt: skip
+"""Keys of [model] that define a custom shape. ``n_layers`` and ``vocab_size`` apply to any model."""
+
+FLEX_HEAD_DIM = 16
+"""The smallest head that PyTorch 2.14 compiles FlexAttention for."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Shape:
+    """Fields are named as in [model]. ``name`` is "" outside `FAMILIES`, where only the first few fields are known."""
+
+    name: str = ""
+    dim: int
+    n_layers: int
+    vocab_size: int
+    tie_embeddings: bool
+    n_heads: int = 0
+    rope_theta: float = 0.0
+    max_seq_len: int = 0
+    n_kv_heads: int = 0
+    head_dim: int = 0
+    ffn_dim: int = 0
+    rope_scaling: float = 0.0
+    norm_eps: float = 0.0
+    experts: int = 0
+    top_k: int = 0
+
+
+def custom_keys(model: ModelConfig) -> list[str]:
+    """Return the `SHAPE_KEYS` that are set."""
+    default = ModelConfig()
+    return [key for key in SHAPE_KEYS if getattr(model, key) != getattr(default, key)]
+
+
+def configured_shape(flavor: Shape, model: ModelConfig) -> Shape:
+    """Apply [model] to a flavor's shape. Raises UserError if the result cannot be built."""
+    if not (model.expert_bias or flavor.experts):
+        raise UserError("model.expert_bias: this model has no experts; remove it")
+    custom = custom_keys(model)
+    shape = replace(
+        flavor,
+        n_layers=model.n_layers or flavor.n_layers,
+        vocab_size=model.vocab_size or flavor.vocab_size,
+        **{key: getattr(model, key) for key in custom},
+    )
+    if not custom:
+        if shape.n_layers > flavor.n_layers:
+            raise UserError(
+                f"model.n_layers: this model has {flavor.n_layers} layers; set it to at most that, or to 0"
+            )
+        return shape
+    if not flavor.name or flavor.experts:
+        raise UserError(
+            f"model.{custom[0]}: only dense flavors of {' and '.join(FAMILIES)} take a custom shape; remove it, or "
+            "define the model in your own config function (job.base)"
+        )
+    if not model.n_kv_heads and flavor.n_kv_heads == flavor.n_heads:
+        shape = replace(shape, n_kv_heads=shape.n_heads)
+    if shape.name == "llama3":
+        if shape.dim % shape.n_heads:
+            raise UserError(f"model.n_heads: ({shape.n_heads}) must divide model.dim ({shape.dim})")
+        shape = replace(shape, head_dim=model.head_dim or shape.dim // shape.n_heads)
+    elif shape.rope_scaling != 1:
+        raise UserError("model.rope_scaling: only llama3 supports it; set it to 0")
+    if shape.n_heads % shape.n_kv_heads:
+        raise UserError(f"model.n_kv_heads: ({shape.n_kv_heads}) must divide model.n_heads ({shape.n_heads})")
+    if shape.head_dim % 2:
+        raise UserError(
+            f"model.head_dim: ({shape.head_dim}) must be even for RoPE; for llama3 its default is dim / n_heads"
+        )
+    return shape

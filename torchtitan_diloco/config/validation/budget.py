@@ -2,7 +2,7 @@
 
 from collections.abc import Hashable, Iterator
 
-from torchtitan_diloco.config.parsing.islands import island_configs
+from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import METHODS

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from typing import Any
 
-from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.resolved import shown
+from torchtitan_diloco.config.schema.catalog import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import declared, get, is_array_of_tables, keys, options
-from torchtitan_diloco.config.schema.markers import SAME_UPDATE, Agreed, Lockstep, PerIsland, RunWide
-from torchtitan_diloco.config.schema.own_tokenizer import run_tokenizer_digest
+from torchtitan_diloco.config.schema.ranges import SAME_UPDATE, Agreed, Lockstep, PerIsland, RunWide
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.outer.spec import MANIFEST
 

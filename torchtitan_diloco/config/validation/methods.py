@@ -1,11 +1,124 @@
 """Settings that gossip cannot honor, and gossip settings that would have no effect."""
 
-from collections.abc import Iterator
+import json
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
 
 from torchtitan_diloco.config.schema.fields import get, keys
+from torchtitan_diloco.config.schema.ranges import shards
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.codec import SPARSE
-from torchtitan_diloco.config.validation.table_rules import Broken
+from torchtitan_diloco.config.schema.semi_sync import DecoupledConfig
+from torchtitan_diloco.config.traits import METHODS, TRANSPORTS
+from torchtitan_diloco.config.validation.outer_step import SPARSE
+from torchtitan_diloco.standalone import mirror
+
+# JOINED table_rules
+# Rules about the entries of arrays of tables, which name the entry.
+
+Broken = tuple[tuple[str, ...], str]
+"""(keys, the one to blame first; message)"""
+
+
+def broken_tables(config: RunConfig) -> Iterator[Broken]:
+    """Yield each rule violation in an array entry."""
+    yield from _present_beyond_the_shards(config)
+    yield from _options_without_input(config)
+    yield from _unusable_shares(config)
+    yield from _twice("data.sources", "path", config.data.paths, _place)
+    if config.data.sources and not any(source.weight for source in config.data.sources):
+        yield (
+            ("data.sources[0].weight",),
+            "is 0, and no other source has a weight; give at least one a weight above 0",
+        )
+    yield from _twice("islands", "name", [table.name for table in config.islands])
+    yield from _broken_mirrors(config)
+
+
+def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
+    key, entries, valid = "hub.mirrors", config.hub.mirrors, []
+    for i, entry in enumerate(entries):
+        try:
+            mirror.check_settings(entry.remote, entry.bwlimit, entry.rsh)
+            valid.append(entry.remote)
+        except mirror.UsageError as error:
+            valid.append("")  # it may hold a key, which no message quotes
+            yield (f"{key}[{i}].remote",), str(error)
+    ids, taken = config.table_ids, []
+    for i, island in enumerate(entry.island for entry in entries):
+        if island is not None and (island in taken or island < 0 or (ids and island not in ids)):
+            yield (f"{key}[{i}].island",), f"({island}) must be the id of an island that has no other mirror"
+        taken.append(island)
+    # Two mirrors of one folder would delete each other's files.
+    yield from _twice(key, "remote", valid, lambda remote: remote.rstrip("/"))
+    yield from _twice(key, "dir", [entry.dir for entry in entries], _place)
+
+
+def _options_without_input(config: RunConfig) -> Iterator[Broken]:
+    # A run folder's config.toml spells out the defaults that its run began with.
+    defaults = {"text_key": ("text",), "format": (None, "auto"), "bos": ("auto", "always")}
+    for i, source in enumerate(config.data.sources):
+        for name, accepted in defaults.items():
+            if not source.prepare_from and getattr(source, name) not in accepted:
+                yield (
+                    (f"data.sources[{i}].{name}",),
+                    "applies only to prepare_from; set that, or remove this key",
+                )
+
+
+def _unusable_shares(config: RunConfig) -> Iterator[Broken]:
+    for i, source in enumerate(config.data.sources):
+        obstacles = {
+            "excludes present, since the share selects the shards; remove that": source.present,
+            "excludes prepare_from; remove that, and run `data prepare` with --share": source.prepare_from,
+            'needs data.assignment = "elastic"; set that': config.data.assignment != "elastic",
+        }
+        for message in filter(obstacles.get, obstacles) if source.share else ():
+            yield (f"data.sources[{i}].share",), message
+
+
+def _present_beyond_the_shards(config: RunConfig) -> Iterator[Broken]:
+    count = config.data.shards
+    for i, source in enumerate(config.data.sources):
+        last = max(shards(source.present), default=0)
+        if last >= count:
+            yield (
+                (f"data.sources[{i}].present", "data.shards"),
+                f"({json.dumps(source.present)}) names shard {last}, and data.shards = {count} are numbered from 0 to "
+                f"{count - 1}; name only those or raise data.shards",
+            )
+
+
+def _place(path: str) -> str:
+    """Canonicalize a path: resolve links, and map the files of a Megatron corpus to their prefix."""
+    try:
+        place = os.path.realpath(path) if path else ""
+    except (OSError, ValueError):
+        return path
+    return place.removesuffix(".bin").removesuffix(".idx")
+
+
+def _twice(
+    table: str, key: str, values: list[str], meaning: Callable[[str], str] = lambda value: value
+) -> Iterator[Broken]:
+    """Report duplicate values, compared after normalization by ``meaning``."""
+    first: dict[str, int] = {}
+    for i, value in enumerate(values):
+        if value and (before := first.get(meaning(value))) is not None:
+            other = "" if values[before] == value else f" ({_quoted(values[before])}), written differently"
+            yield (
+                (f"{table}[{i}].{key}",),
+                f"({_quoted(value)}) is already that of {table}[{before}]{other}; remove one of them "
+                f"or give it another {key}",
+            )
+        first.setdefault(meaning(value), i)
+
+
+def _quoted(value: str) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+# JOINED methods
 
 METHOD, GOSSIP = "semi_sync.method", "semi_sync.gossip."
 
@@ -87,3 +200,77 @@ def _rules(config: RunConfig, changed: list[str]) -> Iterator[tuple[str, bool, s
         ("semi_sync.codec.wire", gossip.mix2 != "none" or gossip.mix1 == "global", 'Mix2 or mix1 = "global"'),
     ):
         yield key, key in changed and not used, f"has no effect without {needs}; remove it"
+
+
+# JOINED decoupled
+# Rules for methods whose slots the hub schedules.
+
+METHOD = "semi_sync.method"
+SECTION = "semi_sync.decoupled"
+
+
+def broken_decoupled(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (keys, message) for each violated rule."""
+    semi_sync, options = config.semi_sync, config.semi_sync.decoupled
+    if not semi_sync.traits.hub_clock:
+        for name, default in asdict(DecoupledConfig()).items():
+            if getattr(options, name) != default:
+                yield (f"{SECTION}.{name}", METHOD), f'needs {METHOD} = "decoupled"; set that or remove it'
+        return
+    method = f'{METHOD} = "{semi_sync.method}"'
+    if not config.transport.traits.uses_hub:
+        yield (
+            ("transport.kind", METHOD),
+            f'("{config.transport.kind}") has no hub, which {method} needs; set transport.kind = "hub"',
+        )
+    if options.quorum > semi_sync.num_islands:
+        yield (
+            (f"{SECTION}.quorum", "semi_sync.num_islands"),
+            f"({options.quorum}) must be at most semi_sync.num_islands ({semi_sync.num_islands})",
+        )
+    if config.island.own_sync_every is not None:
+        yield (
+            ("island.own_sync_every", METHOD),
+            f"is not supported with {method}, where every island already trains at its own speed; remove it",
+        )
+    if config.debug.dump_sends:
+        yield ("debug.dump_sends", METHOD), f"is not supported with {method}; use the event tape instead"
+    if config.transport.traits.hub_files and options.apply == "overwrite":
+        yield (
+            (f"{SECTION}.apply", "transport.kind"),
+            '("overwrite") would discard most of the work of a spool island; use "rebase"',
+        )
+
+
+# JOINED gateways
+# Rules for the [island] keys of the outer loop.
+
+KEY = "island.gateways"
+
+
+def broken_gateways(config: RunConfig, world: int | None) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (keys, message) for each violated rule. ``world`` is the island's number of ranks, if known."""
+    if config.island.rewarm_steps and not config.semi_sync.traits.shared_anchor:
+        yield (
+            ("island.rewarm_steps", "semi_sync.method"),
+            f'is not supported with semi_sync.method = "{config.semi_sync.method}"; remove it',
+        )
+    gateways = config.island.gateways
+    if gateways == 1:
+        return
+    methods = [name for name, traits in METHODS.items() if traits.shared_anchor]
+    transports = [name for name, traits in TRANSPORTS.items() if traits.shards_payloads]
+    for key, name, supported, choices in (
+        ("semi_sync.method", config.semi_sync.method, config.semi_sync.traits.shared_anchor, methods),
+        ("transport.kind", config.transport.kind, config.transport.traits.shards_payloads, transports),
+    ):
+        if not supported:
+            yield (
+                (KEY, key),
+                f'({gateways}) is not supported with {key} = "{name}"; set it to 1, or use one of: {", ".join(choices)}',
+            )
+    if isinstance(gateways, int) and world is not None and gateways > world:
+        yield (
+            (KEY, "islands.ranks"),
+            f'({gateways}) must be at most the island\'s number of ranks ({world}); lower it, or set "per_node"',
+        )

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from torchtitan_diloco.config.parsing.expansion import Malformed, path_items
-from torchtitan_diloco.config.parsing.suggestions import nearest_choice
+from torchtitan_diloco.config.parsing.values import nearest_choice
 from torchtitan_diloco.config.schema.fields import declared, entry_tables, get, is_array_of_tables, keys
 from torchtitan_diloco.config.schema.ranges import ONE_LINE, Range
 from torchtitan_diloco.config.schema.run import RunConfig

@@ -5,21 +5,22 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.parsing.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.schema.ranges import CHAT, DATASETS, is_dataset, is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import CHAT, DATASETS, is_dataset, is_user_base
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.budget import broken_budget
-from torchtitan_diloco.config.validation.codec import broken_codec
-from torchtitan_diloco.config.validation.decoupled import broken_decoupled
-from torchtitan_diloco.config.validation.gateways import broken_gateways
-from torchtitan_diloco.config.validation.methods import broken_gossip
-from torchtitan_diloco.config.validation.model import broken_muon
-from torchtitan_diloco.config.validation.outer_step import broken_merging
+from torchtitan_diloco.config.validation.methods import (
+    broken_decoupled,
+    broken_gateways,
+    broken_gossip,
+    broken_tables,
+)
+from torchtitan_diloco.config.validation.outer_step import broken_codec, broken_merging
 from torchtitan_diloco.config.validation.ranges import broken_ranges
-from torchtitan_diloco.config.validation.table_rules import broken_tables
+from torchtitan_diloco.config.validation.titan import broken_muon
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 from torchtitan_diloco.store.folder import island_name
@@ -493,7 +494,7 @@ def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[tu
         *broken_merging(config),
         *broken_codec(config),
         *broken_muon(config),
-        *hf_fields.broken_settings(config),
+        *hf_config.broken_settings(config),
         *broken_budget(config),
         *broken_decoupled(config),
         *broken_gossip(config),

@@ -6,10 +6,12 @@ from collections.abc import Iterator
 
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.fields import get, keys
+from torchtitan_diloco.config.schema.ranges import TRANSFORMERS, is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.versions import INSTALL_05, V04, V05, needs_03, require_supported_pair
+
+# JOINED titan
 
 _REMOVED_VALUES = {
     "activation_checkpoint.mode": ("memory_budget",),
@@ -92,3 +94,47 @@ def unsupported_layouts(config: RunConfig) -> Iterator[str]:
     for name in ("pipeline_parallel_degree", "context_parallel_degree"):
         if config.model.name == "deepseek_v4" and getattr(config.parallelism, name) > 1:
             yield f'parallelism.{name}: TorchTitan does not support it for "deepseek_v4"; set it to 1'
+
+
+# JOINED model
+# Check the settings that depend on the inner optimizer.
+
+
+def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (keys, message) for each setting that Muon, or an optimizer of job.base, does not support."""
+    if (name := config.optimizer.name) in ("Adam", "AdamW"):
+        return
+    sync, moments = config.semi_sync, "has no Adam moments"
+    conflicts = {
+        "semi_sync.merge.method": (sync.merge.method == "fisher", moments),
+        "semi_sync.merge.rules": (any(group.method == "fisher" for group in sync.merge.rules), moments),
+        **{f"semi_sync.optimizer_state.{name}": (True, moments) for name in sync.optimizer_state.periods},
+        "optimizer.implementation": (config.optimizer.implementation == "fused_opt_states_bf16", moments),
+    }
+    for key, (conflict, why) in conflicts.items():
+        if conflict:
+            yield (
+                (key, "optimizer.name"),
+                f'conflicts with optimizer.name = "{name}", which {why}; change it or use "AdamW"',
+            )
+
+
+# JOINED cuda_graphs
+# The settings with which an island runs without CUDA graphs, although its file or its job.base asks for them.
+
+
+def graphs_off_note(config: RunConfig) -> str:
+    """Return a note that names those settings, or "" if training.disable_cuda_graphs applies as it is."""
+    obstacles = {
+        # A replay would not call the hooks that average the gradients.
+        'semi_sync.method = "sync"': config.semi_sync.traits.per_step,
+        # A replay would not repeat FSDP's work on the host.
+        "training.enable_cpu_offload": config.training.enable_cpu_offload,
+        # The simulated accelerator cannot capture the kernels of these two, so no test covers them.
+        "parallelism.context_parallel_degree": config.parallelism.context_parallel_degree > 1,
+        "parallelism.expert_parallel_degree": config.parallelism.expert_parallel_degree > 1,
+    }
+    settings = [setting for setting, is_used in obstacles.items() if is_used]
+    if config.training.disable_cuda_graphs or not settings:
+        return ""
+    return f"{' and '.join(settings)}: CUDA graphs are off, as if training.disable_cuda_graphs were true"

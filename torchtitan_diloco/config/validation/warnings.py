@@ -1,23 +1,278 @@
 """Remarks on a valid configuration: settings that do not do what one might think."""
 
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 
+from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.resolved import written_keys
 from torchtitan_diloco.config.schema.catalog import base_values, flavor_shape
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import get, keys
-from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.shape import custom_keys
-from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.schema.ranges import is_dataset, is_user_base
+from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
+from torchtitan_diloco.config.schema.titan import custom_keys
 from torchtitan_diloco.config.validation.budget import budget_warnings
-from torchtitan_diloco.config.validation.codec import codec_notes
-from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS
-from torchtitan_diloco.config.validation.held_out import held_out_warnings
-from torchtitan_diloco.config.validation.idle_switches import idle_switches, may_have_experts
-from torchtitan_diloco.config.validation.outer_step import merging_notes
+from torchtitan_diloco.config.validation.outer_step import codec_notes, merging_notes
 from torchtitan_diloco.config.validation.timeouts import membership_notes, quorum_notes
-from torchtitan_diloco.config.validation.tuning import interval_notes, tuning_notes
+from torchtitan_diloco.config.validation.titan import graphs_off_note
 from torchtitan_diloco.errors import Finding
+
+# JOINED idle_switches
+# Warn of a boolean key that the user has changed, although the rest of the file leaves it nothing to act on.
+
+
+@dataclass(frozen=True, slots=True)
+class Need:
+    """Some keys have an effect only if a condition holds, which ``wording`` names."""
+
+    keys: tuple[str, ...]
+    wording: str
+    is_met: Callable[[RunConfig], object]
+
+
+def _anywhere(config: RunConfig, key: str) -> list[object]:
+    """Return a key's values in the run and in the [[islands]] tables, since one file serves all islands."""
+    return [get(config, key), *(table.settings[key] for table in config.islands if key in table.settings)]
+
+
+def may_have_experts(config: RunConfig) -> bool:
+    shape = flavor_shape(config.model.name, config.model.flavor)
+    return shape is None or bool(shape.experts) or is_user_base(config.job.base)
+
+
+def _validates_with_a_loader(config: RunConfig) -> bool:
+    names_data = config.validation.dataset_path or config.validation.dataset != RunConfig().validation.dataset
+    return bool(names_data or not config.data.held_out or is_user_base(config.job.base))
+
+
+NEEDS = (
+    Need(
+        ("checkpoint.initial_load_model_only", "checkpoint.initial_load_amendments"),
+        "checkpoint.initial_load_path",
+        lambda c: any(_anywhere(c, "checkpoint.initial_load_path")),
+    ),
+    Need(("debug.moe_force_load_balance",), "a mixture of experts", may_have_experts),
+    Need(
+        ("parallelism.enable_sequence_parallel",),
+        "tensor parallelism",
+        lambda c: set(_anywhere(c, "parallelism.tensor_parallel_degree")) != {1},
+    ),
+    Need(
+        ("activation_checkpoint.visualize_memory_budget_pareto",),
+        'activation_checkpoint.mode = "memory_budget"',
+        lambda c: "memory_budget" in _anywhere(c, "activation_checkpoint.mode"),
+    ),
+    Need(
+        ("activation_checkpoint.preserve_rng_state", "activation_checkpoint.debug"),
+        "activation checkpointing",
+        lambda c: set(_anywhere(c, "activation_checkpoint.mode")) != {"none"},
+    ),
+    Need(
+        ("quantize.linear.float8.emulate",),
+        '"quantize.linear.float8" in model.converters',
+        lambda c: any(_anywhere(c, "model.converters")),
+    ),
+    Need(
+        ("metrics.save_for_all_ranks",),
+        "metrics.enable_tensorboard or metrics.enable_wandb",
+        lambda c: (
+            any(_anywhere(c, "metrics.enable_tensorboard") + _anywhere(c, "metrics.enable_wandb"))
+            or is_user_base(c.job.base)
+        ),
+    ),
+    Need(
+        ("validation.dataloader.persistent_workers", "validation.dataloader.pin_memory"),
+        "a validation.dataset for TorchTitan's loader",
+        _validates_with_a_loader,
+    ),
+    Need(
+        ("validation.dataloader.persistent_workers",),
+        "validation.dataloader.num_workers",
+        lambda c: any(_anywhere(c, "validation.dataloader.num_workers")),
+    ),
+    Need(
+        ("debug.deterministic_warn_only",),
+        "debug.deterministic",
+        lambda c: any(_anywhere(c, "debug.deterministic")),
+    ),
+    Need(
+        ("debug.emulate_bfloat16",),
+        'optimizer.name = "Muon"',
+        lambda c: "Muon" in _anywhere(c, "optimizer.name"),
+    ),
+    Need(
+        ("island.exchange_frozen",),
+        "model.freeze",
+        lambda c: c.model.freeze or c.job.base,  # a function can freeze parameters too
+    ),
+)
+
+
+def idle_switches(config: RunConfig, written: Collection[str]) -> list[Finding]:
+    schema = RunConfig()
+    return [
+        Finding(f"{key}: has no effect without {need.wording}", "remove it")
+        for need in NEEDS
+        for key in need.keys
+        if key in written and get(config, key) != get(schema, key) and not need.is_met(config)
+    ]
+
+
+# JOINED tuning
+# Warnings about settings that raised a small model's held-out loss (benchmarks/figures.md).
+
+HARMFUL_MOMENTUM = ((5, 0.8), (20, 0.9))
+"""Pairs of a sync interval and the lowest outer momentum that was harmful at it, with two islands."""
+
+STUDIED_LR = 0.7
+"""The outer learning rate of those measurements."""
+
+HARMFUL_AT_LOW_LR = (20, 0.9)
+"""The pair that was also harmful at rates down to 0.2, with the mean and with RDA. A lower rate does not compensate."""
+
+GOSSIP_MOMENTUM = 0.8
+"""The outer momentum at which that rate was harmful to gossip without Mix2."""
+
+ADAPTIVE_MOMENTUM = 0.7
+"""Above this, three equal islands have a momentum of more than 0.9 under the adaptive outer step."""
+
+LONG_INTERVAL = 60
+"""The sync interval at which three unequal islands were no faster than the fastest one alone."""
+
+
+def interval_notes(config: RunConfig) -> list[Finding]:
+    """Note a sync interval at which added sites are unlikely to speed up the run."""
+    sync = config.semi_sync
+    islands = max(sync.num_islands, len(config.islands))
+    if not sync.traits.outer_loop or islands == 1 or sync.sync_every < LONG_INTERVAL:
+        return []
+    return [
+        Finding(
+            f"semi_sync.sync_every = {sync.sync_every}: added sites may not speed up this run; with a sync every "
+            f"{LONG_INTERVAL} steps, three islands trained a small model no faster than the largest one alone",
+            "use 20, or the shortest interval that `plan` finds for your links "
+            "(see docs/guides/methods.md#settings-to-start-with)",
+            severity="note",
+        )
+    ]
+
+
+def tuning_notes(config: SemiSyncConfig) -> list[Finding]:
+    """Warn about too much outer momentum or too high a rate. The evidence covers outer SGD on the mean and on RDA."""
+    outer, traits = config.outer, config.traits
+    if outer.adaptive and config.merge.method == "rda":
+        return [
+            Finding(
+                'semi_sync.merge.method = "rda" raised a small model\'s held-out loss under semi_sync.outer.adaptive',
+                'use "mean" (see docs/guides/outer-step.md#the-adaptive-outer-step)',
+                severity="note",
+            )
+        ]
+    if outer.adaptive and outer.momentum > ADAPTIVE_MOMENTUM:
+        return [
+            Finding(
+                f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it "
+                "further for several islands",
+                "remove it and semi_sync.outer.lr to get the adaptive outer step's defaults "
+                "(see docs/guides/outer-step.md#the-adaptive-outer-step)",
+                severity="note",
+            )
+        ]
+    if not traits.outer_loop or traits.plain_average or config.num_islands == 1:
+        return []
+    studied = outer.name == "sgd" and config.merge.method == "mean" and outer.lr >= STUDIED_LR
+    harmful = [*HARMFUL_MOMENTUM] if studied else []
+    if outer.name == "sgd" and config.merge.method in ("mean", "rda") and not traits.gossip:
+        harmful.append(HARMFUL_AT_LOW_LR)
+    if any(config.sync_every <= h and outer.momentum >= m for h, m in harmful):
+        return [
+            Finding(
+                f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.sync_every = {config.sync_every}: "
+                "such settings raised a small model's held-out loss",
+                "try 0.5 with semi_sync.outer.lr = 0.7, "
+                "or sync less often (see docs/guides/methods.md#settings-to-start-with)",
+                severity="note",
+            )
+        ]
+    if studied and traits.gossip and config.gossip.mix2 == "none" and outer.momentum >= GOSSIP_MOMENTUM:
+        return [
+            Finding(
+                f'semi_sync.outer.lr = {outer.lr:g} is high for semi_sync.gossip.mix2 = "none": '
+                "such settings raised a small model's held-out loss",
+                "try 0.5 (see docs/guides/methods.md#settings-to-start-with)",
+                severity="note",
+            )
+        ]
+    return []
+
+
+# JOINED held_out
+# Detect from the settings alone that a run evaluates on its training data, or its islands on different data.
+
+NOT_HELD_OUT = "so its loss is not a held-out loss"
+HOLD_OUT = "use a separate corpus, or data.held_out"
+
+
+def held_out_warnings(config: RunConfig) -> list[Finding]:
+    """Return a warning if an island validates on its training.dataset, and if the islands' samples differ."""
+    found = []
+    for own in island_configs(config):
+        training, validation = own.training, own.validation
+        if not validation.enable:
+            continue
+        paths = {path and os.path.realpath(path) for path in (training.dataset_path, validation.dataset_path)}
+        # The user's own loader may tell its two sets apart by another field.
+        is_known = is_dataset(training.dataset) or training.dataset_path
+        if is_known and not own.data.sources and training.dataset == validation.dataset and len(paths) == 1:
+            found.append(
+                Finding(
+                    f'validation.dataset: "{training.dataset}" is also training.dataset, {NOT_HELD_OUT}',
+                    HOLD_OUT,
+                )
+            )
+    return [*dict.fromkeys(found), *_different_samples(config)]
+
+
+def _different_samples(config: RunConfig) -> list[Finding]:
+    """Compare the islands' tables. Paths differ between sites, so `status` compares the data itself."""
+    sizes, data, own_sources = {}, set(), set()
+    for table, own in zip(config.islands, island_configs(config), strict=False):
+        validation, p = own.validation, own.parallelism
+        if not validation.enable:
+            continue
+        ranks = table.nodes * (table.ranks or 1)
+        readers = max(
+            1, ranks // (p.tensor_parallel_degree * p.pipeline_parallel_degree * p.context_parallel_degree)
+        )
+        batches = max(0, validation.steps) * own.training.local_batch_size * readers
+        sizes[table.id] = validation.sequences or batches or "all"
+        data.add((validation.dataset, bool(validation.dataset_path)))
+        if not (
+            own.data.shared or validation.dataset_path or validation.dataset != ValidationConfig().dataset
+        ):
+            own_sources.add(frozenset(os.path.basename(os.path.normpath(s.path)) for s in own.data.sources))
+    consequence = "so their held-out losses are not comparable"
+    if len(data) > 1 or (config.data.held_out and len(own_sources) > 1):
+        return [
+            Finding(
+                f"validation.dataset_path: the islands validate on different data, {consequence}",
+                "give all of them the same corpus",
+            )
+        ]
+    if len(set(sizes.values())) > 1:
+        listed = ", ".join(f"island {island}: {size}" for island, size in sizes.items())
+        return [
+            Finding(
+                f"validation.sequences: the islands validate on different numbers of sequences ({listed}), {consequence}",
+                "set it for the whole run, instead of validation.steps",
+            )
+        ]
+    return []
+
+
+# JOINED warnings
 
 _MODEL_OF_BASE = ("model.name", "model.flavor", "parallelism.expert_parallel_comm_backend")
 

@@ -26,7 +26,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.data.auditing.entries import committed_ends, is_entry
+from torchtitan_diloco.data.auditing.history import committed_ends, is_entry
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.files import InPlaceFile, Lines

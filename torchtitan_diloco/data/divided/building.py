@@ -32,9 +32,8 @@ from torchtitan_diloco.data.divided.parts import (
 )
 from torchtitan_diloco.data.manifest import FILE_NAME, Counts, FileRecord
 from torchtitan_diloco.data.preparing.formats import Format, format_suffix
-from torchtitan_diloco.data.preparing.inputs import METADATA, is_dataset_name
 from torchtitan_diloco.data.preparing.prepare import default_format
-from torchtitan_diloco.data.preparing.sources import Sources
+from torchtitan_diloco.data.preparing.sources import METADATA, Sources, is_dataset_name
 from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import (
     FORMATS,
@@ -46,8 +45,7 @@ from torchtitan_diloco.data.tokens.listing import (
 )
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Absent, UserError, os_reason
-from torchtitan_diloco.util.atomic import appearing_folder
-from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.files import appearing_folder, write_whole
 from torchtitan_diloco.util.units import first_names
 
 _INPUT, _LIST, _OUTPUT = "--input", "--list", "--output"

@@ -19,12 +19,11 @@ from pathlib import Path
 
 import numpy as np
 
-from torchtitan_diloco.data.preparing.bad_rows import BadRows, TooManyBadRows
-from torchtitan_diloco.data.preparing.chunks import Chunk
 from torchtitan_diloco.data.preparing.documents import DocumentReader, count_lines
-from torchtitan_diloco.data.preparing.encoding import Encoder
 from torchtitan_diloco.data.preparing.formats import Format
-from torchtitan_diloco.data.preparing.packing import Continuation, Tokens
+from torchtitan_diloco.data.preparing.packing import Continuation, Encoder, Tokens
+from torchtitan_diloco.data.preparing.parsers import BadRows, TooManyBadRows
+from torchtitan_diloco.data.preparing.sources import Chunk
 from torchtitan_diloco.util.files import sync
 from torchtitan_diloco.util.runtime import report_only, start_thread
 

@@ -16,9 +16,8 @@ from pathlib import Path
 from typing import get_args
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.config.corpus_names import WITHOUT_BOS
 from torchtitan_diloco.config.schema.diloco import Bos, InputFormat
-from torchtitan_diloco.config.tokenizer import tokenizer_sha256
+from torchtitan_diloco.config.tokenizer import WITHOUT_BOS, tokenizer_sha256
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.manifest import (
     FILE_NAME,
@@ -27,30 +26,44 @@ from torchtitan_diloco.data.manifest import (
     FileRecord,
     Manifest,
     TokenizerRecord,
+    holds_corpus_files,
     is_manifest,
     load_manifest,
+    remedy,
     sha256_file,
     verify,
     verify_sizes,
 )
-from torchtitan_diloco.data.missing_corpus import holds_corpus_files, remedy
-from torchtitan_diloco.data.preparing.assembly import Assembly, claim_output
-from torchtitan_diloco.data.preparing.bad_rows import BadRows
-from torchtitan_diloco.data.preparing.chunks import CHUNK_BYTES, Chunk, cut, workers_for
-from torchtitan_diloco.data.preparing.compatibility import Settings, check_fits, check_same_source
 from torchtitan_diloco.data.preparing.formats import Format, is_code
-from torchtitan_diloco.data.preparing.inputs import is_saved_dataset, skipped_note
 from torchtitan_diloco.data.preparing.packing import Packer, Tokens
+from torchtitan_diloco.data.preparing.parsers import BadRows
 from torchtitan_diloco.data.preparing.parts import Parts, Recipe, identity
-from torchtitan_diloco.data.preparing.sources import BATCH_CHARACTERS, Sources
+from torchtitan_diloco.data.preparing.sources import (
+    BATCH_CHARACTERS,
+    CHUNK_BYTES,
+    Chunk,
+    Settings,
+    Sources,
+    check_fits,
+    check_same_source,
+    cut,
+    is_saved_dataset,
+    skipped_note,
+    workers_for,
+)
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
-from torchtitan_diloco.data.preparing.writer import MAX_SEQ_LEN, CorpusWriter, rows_per_block
+from torchtitan_diloco.data.preparing.writer import (
+    MAX_SEQ_LEN,
+    Assembly,
+    CorpusWriter,
+    claim_output,
+    rows_per_block,
+)
 from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once
-from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
+from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import Absent, UserError, os_reason
-from torchtitan_diloco.util.atomic import appearing_folder, exclusive, publish, remove_leftovers
-from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.files import appearing_folder, exclusive, publish, remove_leftovers, write_whole
 
 logger = logging.getLogger(__name__)
 

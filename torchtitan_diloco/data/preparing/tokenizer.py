@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.config.tokenizer import TRAINING_COPY, tokenizer_sha256, training_folder
-from torchtitan_diloco.data.preparing.encoding import Encoder
+from torchtitan_diloco.data.preparing.packing import Encoder
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import tokenizer_class

@@ -19,8 +19,8 @@ import xxhash
 from torchtitan_diloco import __version__
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.ranges import CHAT
 from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig, ValidationConfig
-from torchtitan_diloco.config.schema.titan_names import CHAT
 from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.chat_template import (
@@ -36,8 +36,7 @@ from torchtitan_diloco.store.commit_marker import PIECE, hashed
 from torchtitan_diloco.store.events import INCARNATION
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.titan.utils import tokenizer_class
-from torchtitan_diloco.util.atomic import exclusive
-from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.files import exclusive, write_whole
 
 logger = logging.getLogger(__name__)
 

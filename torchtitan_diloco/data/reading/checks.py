@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import cast
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.config.cooldown import with_cooldown
-from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.branches import with_cooldown
 from torchtitan_diloco.config.parsing.expansion import Unexpanded
-from torchtitan_diloco.config.parsing.islands import island_configs
+from torchtitan_diloco.config.parsing.reader import island_configs
+from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.data.divided.index import is_divided, typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
@@ -31,10 +31,7 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
     for setting, path in _corpora(config):
         if not os.access(Path(path, FILE_NAME), os.R_OK):
             continue
-        from torchtitan_diloco.data.preparing.compatibility import (  # slow: imports Arrow
-            check_fits,
-            check_seq_len,
-        )
+        from torchtitan_diloco.data.preparing.sources import check_fits, check_seq_len
 
         try:
             manifest = load_manifest(path, setting=setting)
@@ -58,11 +55,12 @@ def share_problems(config: RunConfig) -> Iterator[Finding]:
 
 
 def _check_share(config: RunConfig, source: DataSource, setting: str) -> None:
-    from torchtitan_diloco.data.divided.parts import checked_parts  # slow: imports Arrow
-    from torchtitan_diloco.data.divided.reader import DividedCorpus
+    from torchtitan_diloco.data.divided.parts import (
+        DividedCorpus,
+        checked_parts,  # slow: imports Arrow
+    )
     from torchtitan_diloco.data.reading.held_out import split
-    from torchtitan_diloco.data.reading.run_sources import require_share
-    from torchtitan_diloco.data.reading.samples import is_verified, open_samples
+    from torchtitan_diloco.data.reading.samples import is_verified, open_samples, require_share
 
     require_share(source)
     # Only its hash tells a file from another of the same size.
@@ -138,9 +136,11 @@ def _holds_only_text(folder: Path) -> bool:
 
 def _check_token_files(config: RunConfig, path: str, setting: str) -> None:
     """Check the files' headers and, if they have been verified, their ids. Raises UserError."""
-    from torchtitan_diloco.data.tokens.reader import require_tokenizer  # slow: imports Arrow
+    from torchtitan_diloco.data.tokens.reader import (
+        require_tokenizer,  # slow: imports Arrow
+        vocabulary_of,
+    )
     from torchtitan_diloco.data.tokens.source import TokenSource
-    from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
 
     source = TokenSource(path, setting)
     files = source.describe()
@@ -152,7 +152,7 @@ def _check_token_files(config: RunConfig, path: str, setting: str) -> None:
 
 
 def _refuses_suspects(config: RunConfig, path: str) -> bool:
-    from torchtitan_diloco.data.reading.run_sources import is_new  # slow: imports Arrow
+    from torchtitan_diloco.data.reading.samples import is_new  # slow: imports Arrow
 
     return any(typical_part(one.path) == path and one.weight for one in config.data.sources) and is_new(
         config
@@ -166,9 +166,8 @@ def document_warnings(config: RunConfig) -> list[str]:
     if not sources and len(config.data.sources) < 2:
         return found
     from torchtitan_diloco.data.reading.framing import framing_warnings  # slow: imports Arrow
+    from torchtitan_diloco.data.tokens.reader import tokenizer_warnings, vocabulary_of
     from torchtitan_diloco.data.tokens.source import TokenSource, duplicates
-    from torchtitan_diloco.data.tokens.text import tokenizer_warnings
-    from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
 
     for setting, path in sources:
         with suppress(UserError):  # see `corpus_problems`
@@ -205,7 +204,7 @@ def is_retired(config: RunConfig, source: DataSource) -> bool:
     """Return whether the island can do without a source's files."""
     if source.weight:
         return False
-    from torchtitan_diloco.data.reading.run_sources import retired_sources  # slow: imports Arrow
+    from torchtitan_diloco.data.reading.samples import retired_sources  # slow: imports Arrow
 
     return source.path in retired_sources(config)
 

@@ -12,18 +12,15 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.data.corpus import Corpus, Sequences
+from torchtitan_diloco.data.corpus import Corpus, Samples, Sequences
 from torchtitan_diloco.data.divided.index import typical_part
-from torchtitan_diloco.data.joined import Samples
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
-from torchtitan_diloco.data.reading.mixture import shares_of
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
+from torchtitan_diloco.data.reading.streams import shares_of
 from torchtitan_diloco.data.tokens.formats import TokenFile, listed_documents
 from torchtitan_diloco.data.tokens.listing import reads_token_files
-from torchtitan_diloco.data.tokens.reader import MappedFile, TokenCorpus
+from torchtitan_diloco.data.tokens.reader import MappedFile, TokenCorpus, Vocabulary, decoded, vocabulary_of
 from torchtitan_diloco.data.tokens.source import described_files
-from torchtitan_diloco.data.tokens.text import decoded
-from torchtitan_diloco.data.tokens.vocabulary import Vocabulary, vocabulary_of
 from torchtitan_diloco.errors import Finding, UserError
 
 IGNORED = -100

@@ -11,15 +11,20 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
-from torchtitan_diloco.data.corpus import Sequences
+from torchtitan_diloco.data.corpus import Samples, Sequences, read_mixed
 from torchtitan_diloco.data.divided.index import COMMON
-from torchtitan_diloco.data.divided.reader import DividedCorpus
-from torchtitan_diloco.data.joined import Samples, read_mixed
+from torchtitan_diloco.data.divided.parts import DividedCorpus
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.data.reading.framing import reframed
-from torchtitan_diloco.data.reading.order import permute
-from torchtitan_diloco.data.reading.run_sources import Placement, held_out_placement
-from torchtitan_diloco.data.reading.samples import Retired, open_samples, reopen, require_embeddings
+from torchtitan_diloco.data.reading.samples import (
+    Placement,
+    Retired,
+    held_out_placement,
+    open_samples,
+    reopen,
+    require_embeddings,
+)
+from torchtitan_diloco.data.reading.streams import permute
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.data.tokens.megatron import is_megatron
 from torchtitan_diloco.errors import UserError

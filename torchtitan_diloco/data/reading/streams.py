@@ -6,16 +6,101 @@ In a divided corpus, the same holds for each part and its own shards.
 """
 
 import hashlib
-from collections.abc import Iterable, Sequence
+import heapq
+import logging
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
-from typing import Any, NamedTuple
+from functools import cache, lru_cache
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from torchtitan_diloco.data.reading.order import permute
 from torchtitan_diloco.outer.samples.assignment import compact, expand, split, stream
+
+logger = logging.getLogger(__name__)
+
+# JOINED order
+# Sample order of a run: a keyed permutation of [0, n), a pure function of (n, seed, epoch, position).
+#
+# Nothing is stored or shuffled in memory, so any island can compute at any time which sequence any position stands
+# for, and a resumed run needs one integer. The bits are our own (integer arithmetic only): no NumPy or PyTorch
+# generator, whose streams change between releases, takes part.
+#
+# Method: a balanced Feistel network over the smallest even number of bits that holds n, with cycle walking
+# (Black and Rogaway, "Ciphers with Arbitrary Finite Domains", 2002): an output >= n goes through the network
+# again until it is < n. The round function is the finaliser of SplitMix64 (Steele, Lea and Flood, 2014), keyed
+# per round. Good shuffling, no cryptography.
+
+ROUNDS = 8
+MAX_ITEMS = 1 << 62
+_MASK = (1 << 64) - 1
+_GOLDEN = 0x9E3779B97F4A7C15
+_MUL1, _MUL2 = 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
+
+
+def _mix(value: int) -> int:
+    """SplitMix64 finaliser on a Python integer, modulo 2**64."""
+    value &= _MASK
+    value = ((value ^ (value >> 30)) * _MUL1) & _MASK
+    value = ((value ^ (value >> 27)) * _MUL2) & _MASK
+    return value ^ (value >> 31)
+
+
+def _mix_array(values: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """The same for an array; unsigned array arithmetic wraps modulo 2**64."""
+    values = (values ^ (values >> np.uint64(30))) * np.uint64(_MUL1)
+    values = (values ^ (values >> np.uint64(27))) * np.uint64(_MUL2)
+    return values ^ (values >> np.uint64(31))
+
+
+def round_keys(seed: int, epoch: int) -> list[int]:
+    """ROUNDS 64-bit keys; every pair (seed, epoch) gives its own set. Integers are taken modulo 2**64."""
+    state = _mix(_mix(seed + _GOLDEN) + epoch)
+    keys = []
+    for _ in range(ROUNDS):
+        state = (state + _GOLDEN) & _MASK
+        keys.append(_mix(state))
+    return keys
+
+
+def permute(positions: npt.ArrayLike, n: int, *, seed: int, epoch: int) -> npt.NDArray[np.int64]:
+    """Items at the given positions of the order of one epoch.
+
+    Args:
+        positions: integers in [0, n), any shape.
+        n: number of items, 1 <= n <= 2**62.
+        seed: of the run.
+        epoch: from 0; each has its own order.
+
+    Returns:
+        int64 array of the shape of `positions`; over all positions it is a bijection of [0, n).
+
+    Raises:
+        ValueError: n or a position is out of range.
+    """
+    if not 1 <= n <= MAX_ITEMS:
+        raise ValueError(f"n must be between 1 and 2**62, not {n}")
+    given = np.asarray(positions, dtype=np.int64)
+    if given.size and (int(given.min()) < 0 or int(given.max()) >= n):
+        raise ValueError(f"positions must be in [0, {n})")
+
+    half_bits = max(1, ((n - 1).bit_length() + 1) // 2)
+    half, low = np.uint64(half_bits), np.uint64((1 << half_bits) - 1)
+    keys = [np.uint64(key) for key in round_keys(seed, epoch)]
+
+    values = given.astype(np.uint64).reshape(-1)
+    todo = np.arange(values.size)
+    while todo.size:  # the network's domain is < 4n, so a pass leaves at most three quarters on average
+        left, right = values[todo] >> half, values[todo] & low
+        for key in keys:
+            left, right = right, left ^ (_mix_array(right + key) & low)
+        values[todo] = (left << half) | right
+        todo = todo[values[todo] >= n]
+    return values.astype(np.int64).reshape(given.shape)
+
+
+# JOINED streams
 
 NAME_LENGTH = 12
 """Hex digits of a manifest's digest that name a source within a run."""
@@ -190,3 +275,100 @@ def check_streams(names: Iterable[str], sources: Sequence[Source]) -> list[str]:
         if source not in by_name or shard >= by_name[source].shards:
             unknown.append(name)
     return unknown
+
+
+# JOINED mixture
+# The order in which an island samples its streams, as a pure function of their positions.
+#
+# Sources are chosen by weight using multiples of the golden ratio modulo 1 (the Kronecker sequence), so in any interval each
+# source is within a few samples of its share. Positions are the only state, and weights may differ between islands or change by
+# amendment. Within a source the least advanced stream is chosen, so all streams finish an epoch together.
+
+K = TypeVar("K")
+
+
+def shares_of(weights: Mapping[K, float]) -> dict[K, float]:
+    """Normalize the weights of an island's sources. A source of weight 0 is read only where there is nothing else."""
+    if not any(weights.values()):
+        weights = dict.fromkeys(weights, 1.0)
+        if weights:
+            _warn_of_zero_weights()
+    total = sum(weights.values())
+    return {source: weight / total for source, weight in weights.items()}
+
+
+@cache
+def _warn_of_zero_weights() -> None:
+    logger.warning(
+        "data.sources: this island has shards only of sources with weight 0, so it trains on those; give it shards of "
+        "another source (`present`, data.shards), or stop it"
+    )
+
+
+def draw_sources(shares: Sequence[float], start: int, count: int) -> npt.NDArray[np.int64]:
+    """Return the indices of the sources of ``count`` samples, from element ``start`` of the sequence on."""
+    points = (np.arange(count, dtype=np.uint64) + np.uint64(start)) * np.uint64(_GOLDEN) / 2.0**64
+    used = np.flatnonzero(shares)
+    return used[np.searchsorted(np.cumsum(shares)[used[:-1]], points, side="right")].astype(np.int64)
+
+
+class Mixture:
+    """Draws samples from ``share``, starting at ``positions``. ``phase`` offsets the sequence per island."""
+
+    def __init__(
+        self, sources: Sequence[Source], share: Iterable[str], positions: Mapping[str, int], phase: int = 0
+    ) -> None:
+        self._sources = sources
+        by_name = {source.name: index for index, source in enumerate(sources)}
+        self._heaps: dict[int, list[tuple[int, int, int]]] = {}  # source -> (epoch, within, shard)
+        self._taken = phase * 7919
+        for name in share:
+            source_name, shard = split(name)
+            index = by_name[source_name]
+            position = positions.get(name, 0)
+            self._taken += position
+            epoch, within = divmod(position, sources[index].size(shard))
+            self._heaps.setdefault(index, []).append((epoch, within, shard))
+        for heap in self._heaps.values():
+            heapq.heapify(heap)
+        reached = 0.0
+        self._bounds: list[tuple[float, int]] = []
+        for index, part in shares_of({i: sources[i].weight for i in sorted(self._heaps)}).items():
+            if part > 0:
+                reached += part
+                self._bounds.append((reached * 2.0**64, index))
+
+    def __bool__(self) -> bool:
+        return bool(self._heaps)
+
+    def _next_source(self) -> int:
+        if len(self._bounds) > 1:
+            point = self._taken * _GOLDEN & _MASK
+            for bound, index in self._bounds:
+                if point < bound:
+                    return index
+        return self._bounds[-1][1]
+
+    def take(self, count: int) -> Picks:
+        """The next ``count`` samples. Raises ValueError when there is no stream to read."""
+        if count and not self:
+            raise ValueError("this island has no stream to read until the next committed slot")
+        picked: list[tuple[int, int, int]] = []
+        for _ in range(count):
+            index = self._next_source()
+            heap, source = self._heaps[index], self._sources[index]
+            epoch, within, shard = heap[0]
+            size = source.size(shard)
+            picked.append((index, shard, epoch * size + within))
+            following = (epoch, within + 1, shard) if within + 1 < size else (epoch + 1, 0, shard)
+            heapq.heapreplace(heap, following)
+            self._taken += 1
+        return Picks(*np.array(picked, dtype=np.int64).reshape(-1, 3).T)
+
+    def positions(self) -> dict[str, int]:
+        """Return the current position of each assigned stream."""
+        return {
+            stream(self._sources[index].name, shard): epoch * self._sources[index].size(shard) + within
+            for index, heap in self._heaps.items()
+            for epoch, within, shard in heap
+        }

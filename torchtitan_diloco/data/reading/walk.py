@@ -1,15 +1,29 @@
 """Iterate over an island's streams batch by batch, tracking their positions."""
 
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
 from copy import copy
 from dataclasses import replace
 
 import numpy as np
 import numpy.typing as npt
 
-from torchtitan_diloco.data.reading.mixture import Mixture
-from torchtitan_diloco.data.reading.streams import Picks, Source, holds, ids_of
+from torchtitan_diloco.data.corpus import Samples, Sequences, read_mixed
+from torchtitan_diloco.data.reading.streams import (
+    Mixture,
+    Picks,
+    Source,
+    draw_sources,
+    holds,
+    ids_of,
+    shares_of,
+)
 from torchtitan_diloco.outer.samples.assignment import split
+from torchtitan_diloco.outer.samples.leases import parse_name
+from torchtitan_diloco.outer.samples.places import Layout, shards_of
+from torchtitan_diloco.util.runtime import in_background
+
+# JOINED walk
 
 LOOK_AHEAD = 4096
 """Maximum number of samples whose order is precomputed; the window doubles up to this."""
@@ -95,3 +109,141 @@ class Walk:
         batches = self._look_ahead
         self._look_ahead = max(1, min(2 * batches, LOOK_AHEAD // self._batch_size))
         self._ahead, self._used, self._own = self._mixture.take(batches * self._batch_size), 0, None
+
+
+# JOINED lease_walk
+# Iterate over an island's leases batch by batch, tracking their positions (see ``outer.samples.leases``).
+
+Spans = Mapping[str, tuple[int, int]]
+"""Lease -> its position and the position at which to stop, in the order of reading."""
+
+
+class LeaseWalk:
+    """Draws sources by weight, and reads each source's leases one after another. See ``Walk`` for the arguments.
+
+    Attributes:
+        taken: Samples yielded by this object.
+    """
+
+    def __init__(self, sources: Sequence[Source], batch_size: int, phase: int = 0) -> None:
+        self._given = self._sources = [*sources]
+        self._batch_size, self._phase = batch_size, phase
+        self.layouts = {s.name: Layout(s.samples, s.shards) for s in sources if s.present}
+        self.taken = 0
+        self.assign({})
+
+    @property
+    def sources(self) -> Sequence[Source]:
+        return self._given
+
+    def __bool__(self) -> bool:
+        return bool(self._positions)
+
+    def assign(self, spans: Spans) -> None:
+        """Switch to these leases. The last of each source must be endless."""
+        self._positions = {name: position for name, (position, _) in spans.items()}
+        self._stops = {name: stop for name, (_, stop) in spans.items()}
+
+    def weigh(self, weights: Mapping[str, float]) -> None:
+        """Change the mixture weights. Omitted sources use their original weight."""
+        self._sources = [replace(s, weight=weights.get(s.name, s.weight)) for s in self._given]
+
+    def shares(self) -> dict[str, float]:
+        """Return the share of the samples of each source that the island holds."""
+        return shares_of({source.name: source.weight for source in self._sources if source.present})
+
+    def positions(self) -> dict[str, int]:
+        return dict(self._positions)
+
+    def fork(self) -> "LeaseWalk":
+        """Return a walk that continues as this one would, and shares no state with it."""
+        other = copy(self)
+        other._positions = self.positions()
+        return other
+
+    def epoch(self) -> int:
+        """Return the lowest epoch of the leases that have samples left."""
+        leases = [(parse_name(name), at) for name, at in self._positions.items() if at < self._stops[name]]
+        layouts = self.layouts
+        return min(n.block(layouts[n.source], 0, at).end // layouts[n.source].samples for n, at in leases)
+
+    def next_batch(self, first: int, count: int) -> Batch:
+        """Consume the island's next micro-batch and return ``count`` of its samples, starting at index ``first``."""
+        shares, start = self.shares(), self._phase * 7919 + sum(self._positions.values())
+        drawn = draw_sources(
+            [shares.get(source.name, 0.0) for source in self._sources], start, self._batch_size
+        )
+        picks = Picks(drawn, np.empty_like(drawn), np.empty_like(drawn))
+        for index, source in enumerate(self._sources):
+            rows = np.flatnonzero(drawn == index)
+            for name, position in self._positions.items():
+                size = min(len(rows), self._stops[name] - position)
+                if size > 0 and parse_name(name).source == source.name:
+                    picks.shard[rows[:size]], picks.position[rows[:size]] = self._locate(name, position, size)
+                    self._positions[name], rows = position + size, rows[size:]
+            assert not len(rows), f"the leases of source {source.name} have run out"
+        self.taken += self._batch_size
+        own = picks[first : first + count]
+        return own.source, *ids_of(own, self._sources)
+
+    def _locate(self, name: str, position: int, count: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return the shards and the stream positions of a lease's next samples."""
+        lease = parse_name(name)
+        layout, shards = self.layouts[lease.source], shards_of(lease.mask)
+        indices = layout.before(lease.mask, lease.begin) + position + np.arange(count)
+        epoch, within = np.divmod(indices, layout.before(lease.mask, layout.samples))
+        row, column = np.divmod(within, len(shards))
+        shard = np.array([shards[i] for i in column.tolist()])
+        return shard, epoch * (
+            layout.samples // layout.shards + (shard < layout.samples % layout.shards)
+        ) + row
+
+
+# JOINED read_ahead
+# Read the next step's samples while this step trains, so that the GPUs do not wait for the disk.
+
+Rows = dict[tuple[int, int], Sequences]
+"""Single sequences, by the index of their source and their id in it."""
+
+
+class ReadAhead:
+    """Reads one rank's batches, each from its place in the island's batch: ``count`` samples from index ``first`` on.
+
+    After every ``per_step`` batches, a thread reads those that a copy of the walk yields next. That is only a forecast:
+    the walk itself still chooses every batch, so a new assignment or new weights apply at once. If the forecast has
+    missed a sample or has failed, the caller's thread reads the batch, and meets any error itself.
+    """
+
+    def __init__(self, samples: Sequence[Samples], first: int, count: int, per_step: int) -> None:
+        self._samples = samples
+        self._place = first, count
+        self._per_step = per_step
+        self._taken = 0  # batches
+        self._forecast: Future[Rows] | None = None
+
+    def next_batch(self, walk: Walk | LeaseWalk) -> Sequences:
+        """Advance ``walk`` by one batch, and return this rank's sequences of it."""
+        sources, ids, _ = walk.next_batch(*self._place)
+        ready = self._ready()
+        keys = list(zip(sources.tolist(), ids.tolist(), strict=True))
+        if all(key in ready for key in keys):
+            batch = Sequences(*map(np.stack, zip(*(ready[key] for key in keys), strict=True)))
+        else:
+            batch = read_mixed(self._samples, sources, ids)
+        self._taken += 1
+        if self._taken % self._per_step == 0:
+            self._forecast = in_background(self._read_step, walk.fork(), name="read-ahead")
+        return batch
+
+    def _ready(self) -> Rows:
+        """Wait for the forecast's sequences."""
+        if self._forecast is None or self._forecast.exception():
+            return {}
+        return self._forecast.result()
+
+    def _read_step(self, walk: Walk | LeaseWalk) -> Rows:
+        batches = [walk.next_batch(*self._place) for _ in range(self._per_step)]
+        sources, ids, _ = map(np.concatenate, zip(*batches, strict=True))
+        sequences = read_mixed(self._samples, sources, ids)  # in one call, which requests all tokens at once
+        keys = zip(sources.tolist(), ids.tolist(), strict=True)
+        return dict(zip(keys, map(Sequences, *sequences), strict=True))

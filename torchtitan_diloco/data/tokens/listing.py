@@ -17,7 +17,7 @@ from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.splits import without_topics
 from torchtitan_diloco.data.tokens.megatron import is_megatron, megatron_paths
 from torchtitan_diloco.errors import Absent, UserError
-from torchtitan_diloco.util.paths import is_pattern
+from torchtitan_diloco.util.files import is_pattern
 
 SETTING = "data.sources.path"
 FORMATS = {".bin": "Megatron", ".ds": "datatrove", ".npy": "NumPy"}

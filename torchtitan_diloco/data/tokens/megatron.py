@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from torchtitan_diloco.data.corpus import map_file
 from torchtitan_diloco.data.manifest import FILE_NAME
-from torchtitan_diloco.data.mapping import map_file
 from torchtitan_diloco.errors import Absent, UserError, os_reason
 
 MAGIC = b"MMIDIDX\x00\x00"

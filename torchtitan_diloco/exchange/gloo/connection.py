@@ -7,6 +7,7 @@ from typing import Protocol
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.gloo.control_plane import PeerLinks, must_yield, overdue_island
 from torchtitan_diloco.exchange.gloo.marker import Marker
 from torchtitan_diloco.exchange.gloo.membership import (
     CONNECT_S,
@@ -15,25 +16,81 @@ from torchtitan_diloco.exchange.gloo.membership import (
     Peer,
     of_replaced_runs,
     replaced,
+    require_no_other_token,
 )
-from torchtitan_diloco.exchange.gloo.pause_detector import PauseDetector
-from torchtitan_diloco.exchange.gloo.peer_links import PeerLinks, must_yield, overdue_island
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
-from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
-from torchtitan_diloco.exchange.peer.peer_messages import Epoch
+from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.exchange.transport import Hello
-from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.outer.history.lineage import is_superseded
 from torchtitan_diloco.outer.history.membership import RUNNING, WAITING
 from torchtitan_diloco.outer.history.rollback import standing, unpack
-from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.slots import Pace
+from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.util.runtime import time
+from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 
 logger = logging.getLogger(__name__)
+
+# JOINED pause_detector
+# Detect process stalls caused by a stop signal, machine suspension or CPU starvation.
+
+BEAT_S = 0.2
+
+
+class PauseDetector:
+    """Heartbeat thread that detects gaps between its own ticks.
+
+    It runs on rank 0. ``stopped`` stays true until ``on_gap`` has returned, so no thread misses a stall.
+
+    Args:
+        limit_s: Minimum duration of a stall.
+        on_gap: Called from the thread after a stall, with its duration in seconds.
+        awake: Whether the processes that this one depends on are running.
+        clock: Time source, replaced in tests.
+        wait: Sleeps and returns whether to exit; replaced in tests.
+    """
+
+    def __init__(
+        self,
+        limit_s: float,
+        on_gap: Callable[[float], None],
+        clock: Callable[[], float] = time.monotonic,
+        wait: Callable[[float], bool] | None = None,
+        awake: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._limit_s = limit_s
+        self._on_gap = on_gap
+        self._clock = clock
+        self._awake = awake
+        self._at = float("inf")  # time of the last heartbeat
+        self._stop = threading.Event()
+        self._wait = wait or self._stop.wait
+
+    def start(self) -> None:
+        start_thread("pulse", self.run, on_failure=end_training_unless(self._stop.is_set))
+
+    def run(self) -> None:
+        self._at = self._clock()
+        while not self._wait(BEAT_S):
+            if not self._awake():
+                continue  # another rank's stall counts as this process's
+            now = self._clock()
+            if now - self._at >= self._limit_s:
+                self._on_gap(now - self._at)
+            self._at = now
+
+    def stopped(self) -> bool:
+        """Whether the last heartbeat is overdue. Lets other threads see a stall before the detector thread wakes."""
+        return not self._stop.is_set() and self._clock() - self._at >= self._limit_s
+
+    def stop(self) -> None:
+        self._stop.set()
+
+
+# JOINED connection
 
 SETTLE_S = 10.0  # how long an island that gives up waits for the outcome of a slot that it has confirmed
 REACH_S = 10.0  # how long the Lighthouse may take to answer at the start

@@ -8,6 +8,7 @@ equal on all recipients of a quorum and changes on every renewal.
 import hashlib
 import json
 import logging
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -17,25 +18,83 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.errors import Unanswered, UserError
-from torchtitan_diloco.exchange.gloo.releases import Introduction, introduction_of, notice
-from torchtitan_diloco.exchange.peer.peer_messages import Epoch
-from torchtitan_diloco.net.account_tokens import GUIDE
-from torchtitan_diloco.net.progress_marks import MARK_EVERY_S, mark_of
-from torchtitan_diloco.net.protocol import PROTOCOL
-from torchtitan_diloco.net.run_key import RunKey, matches
-from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco.config.schema.diloco import LighthouseConfig
+from torchtitan_diloco.errors import OtherRelease, Resumable, Unanswered, UserError
+from torchtitan_diloco.exchange.peer.messages import Epoch
+from torchtitan_diloco.net.marks import MARK_EVERY_S, mark_of, replica_ages
+from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
+from torchtitan_diloco.net.tokens import GUIDE, RunKey, matches
+from torchtitan_diloco.outer.history.lineage import EARLIEST, Origin, is_replaced
 from torchtitan_diloco.outer.history.membership import RUNNING, SavedMembership
-from torchtitan_diloco.outer.history.origin import EARLIEST, Origin, is_replaced
 from torchtitan_diloco.outer.history.rollback import standing, unpack
-from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.slots import Pace
+from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
-from torchtitan_diloco.util.torchft_support import import_failure
-
-CONNECT_S = 2.0  # one try to reach the Lighthouse
+from torchtitan_diloco.util.versions import import_failure
 
 logger = logging.getLogger(__name__)
+
+# JOINED releases
+# Keep the islands of different releases apart at a Lighthouse, without stopping those that train.
+#
+# Each quorum request carries an ``Introduction`` in its ``address``. Islands read the rest only if the protocol is theirs.
+
+
+class Introduction(msgspec.Struct, frozen=True):
+    """What an island of any release can read about another. These fields must never change.
+
+    Attributes:
+        phase: See ``membership.Peer``.
+        peer: The island's ``membership.Peer``, in the form of its protocol.
+        proof: Shows that the author of ``peer`` holds the run's token.
+    """
+
+    island: int
+    run_id: str
+    phase: str
+    protocol: int = UNNUMBERED
+    version: str = ""
+    peer: msgspec.Raw = msgspec.Raw()
+    proof: str = ""
+
+    def mismatch(self, island: int) -> OtherRelease:
+        """Build the error with which ``island`` leaves because of this one."""
+        return other_release(
+            self.protocol, self.version, here=f"island {island}", there=f"island {self.island}"
+        )
+
+
+def introduction_of(participant: Any) -> Introduction | None:
+    """Read a participant of a quorum. Return None if it is no island of a method that uses ``Membership``."""
+    if not participant.data:
+        return None
+    try:
+        if participant.address:
+            return msgspec.json.decode(participant.address, type=Introduction)
+        return msgspec.convert(participant.data, Introduction)
+    except msgspec.DecodeError:  # anybody can ask for a quorum
+        return None
+
+
+def notice(me: dict[str, Any], *, is_training: bool) -> dict[str, Any]:
+    """Return the request's ``data``, which is all that a release without a protocol number reads.
+
+    Such an island waits for a route to one that trains, and prints its URL meanwhile. So it starts no second model, and
+    its job is requeued. Any other island appears as one of another run, which it only logs.
+
+    Args:
+        me: The fields of the island's ``membership.Peer``.
+    """
+    advice = f"a site with torchtitan-diloco {__version__}; upgrade this island from 0.9.0 or older"
+    names = ("island", "incarnation", "started", "phase", "renewals", "slot", "tokens_total")
+    run_id = me["run_id"] if is_training else f"{me['run_id']} at {advice}"
+    return {name: me[name] for name in names} | {"run_id": run_id, "url": advice, "store": ""}
+
+
+# JOINED membership
+
+CONNECT_S = 2.0  # one try to reach the Lighthouse
 
 
 @dataclass(frozen=True, slots=True)
@@ -513,3 +572,24 @@ class Membership:
             self.quorums += 1
             self.changed.notify_all()
         self._on_change(view)
+
+
+# JOINED sync_replicas
+# Keep an island with another token out of the quorums of a `sync` run, which cannot leave out a replica.
+
+READ_S = 10.0
+_NAME = re.compile(r"island_(\d+):sync-(\w+):")
+
+
+def replica_name(island: int, key: RunKey) -> str:
+    """Return the id of an island's Manager, to which TorchFT appends a UUID."""
+    return f"island_{island}:sync-{key.tag}"
+
+
+def require_no_other_token(lighthouse: LighthouseConfig, key: RunKey) -> None:
+    """Raise WrongToken if such a run is using the Lighthouse. Call before the island's first quorum request."""
+    with suppress(Resumable):  # the proofs in the group keep it out then
+        for replica, age_s in replica_ages(lighthouse.address, READ_S).items():
+            name = _NAME.match(replica)
+            if name and name[2] != key.tag and age_s < lighthouse.heartbeat_timeout_s:
+                raise key.refusal(f"island {name[1]}")

@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 
 from torchtitan_diloco.exchange.collectives import Unproven
-from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.util.keepalive import keep_alive
+from torchtitan_diloco.net.tokens import RunKey
+from torchtitan_diloco.util.network import keep_alive
 
 Address = tuple[str, int]
 _PROOF_TAG = 1  # payloads have tag 0

@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
-from torchtitan_diloco.errors import OtherDefaults, Resumable, RunEnded, UserError
+from torchtitan_diloco.errors import OtherDefaults, Resumable, RunEnded, UserError, drop_tracebacks
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
 from torchtitan_diloco.exchange.gloo.marker import Marker
@@ -39,15 +39,12 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
 )
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.history.amendments import amended, differences, differing_values
-from torchtitan_diloco.outer.history.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.history.lineage import loses_to, several_ends
-from torchtitan_diloco.outer.history.membership import RUNNING, WAITING
+from torchtitan_diloco.outer.history.membership import RUNNING, WAITING, may_bootstrap
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.spec import describe_differences
+from torchtitan_diloco.outer.spec import RunDefaults, describe_differences
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.tracebacks import drop_tracebacks
 from torchtitan_diloco.util.runtime import threading, time
 
 logger = logging.getLogger(__name__)

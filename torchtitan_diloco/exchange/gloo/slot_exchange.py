@@ -18,14 +18,15 @@ from torchtitan_diloco.exchange.gloo.membership import Peer
 from torchtitan_diloco.exchange.peer.messages import (
     Abandon,
     Effect,
+    Epoch,
     Finished,
+    Message,
     Offer,
     Phase,
     Renew,
     Send,
     Transfer,
 )
-from torchtitan_diloco.exchange.peer.peer_messages import Epoch, Message
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import Hello, Merge, Outcome, Waiting

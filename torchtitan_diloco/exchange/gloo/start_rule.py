@@ -15,7 +15,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from torchtitan_diloco.net.mark_queries import (
+from torchtitan_diloco.net.mark_status import (
     at_place,
     emptied_in,
     finished_islands,
@@ -27,9 +27,8 @@ from torchtitan_diloco.net.mark_queries import (
     standing_end,
 )
 from torchtitan_diloco.net.marks import Mark
-from torchtitan_diloco.outer.history.bootstrap import awaited, may_bootstrap
-from torchtitan_diloco.outer.history.membership import SavedMembership
-from torchtitan_diloco.outer.history.origin import AWAITED, RANDOM, Origin
+from torchtitan_diloco.outer.history.lineage import AWAITED, RANDOM, Origin
+from torchtitan_diloco.outer.history.membership import SavedMembership, awaited, may_bootstrap
 from torchtitan_diloco.outer.history.rollback import Rollback, since, unpack
 
 GUIDE = "docs/guides/lighthouse.md#go-on-without-a-site"
@@ -103,7 +102,7 @@ class Facts:
         has_target, has_snapshot: Whether that is their target, and whether it has any checkpoint or milestone.
         abandoned_term: The term of the latest takeover that a user has asked for. It has given up all earlier terms.
         founder: The island that starts a new run alone, if there is one.
-        found, num_islands, is_overdue: See ``outer.history.bootstrap``.
+        found, num_islands, is_overdue: See ``outer.history.membership``.
         is_overridden: Whether the file ``override`` exists.
         may_overtake: ``lighthouse.overtake``, in a run with a token budget.
         together: Whether a launcher starts all islands, so that none has a chain to keep.

@@ -2,21 +2,164 @@
 
 import logging
 from collections.abc import Callable
+from threading import Lock
 
 from torchtitan_diloco.errors import RunRepeated
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
-from torchtitan_diloco.exchange.gloo.handover import Handover
-from torchtitan_diloco.exchange.gloo.published_state import PublishedState
+from torchtitan_diloco.exchange.gloo.primary import presence
 from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
 from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome, Waiting
+from torchtitan_diloco.net.mark_status import islands_without_data
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.runtime import threading, time
 
 logger = logging.getLogger(__name__)
+
+# JOINED published_state
+# The latest committed state, served to healing peers. It includes slots that local training has not applied yet.
+
+
+class PublishedState:
+    """State after the last finalized slot, available ``overlap`` steps before training applies it. Thread-safe.
+
+    On rank 0, the exchange thread calls ``settle``, and the thread that trains or joins calls ``hold``. Slots may end
+    in any order, but the offered state includes only an unbroken sequence of them.
+
+    Args:
+        offer: Called with each new state, which is never modified afterwards.
+    """
+
+    def __init__(self, offer: Callable[[OuterState], None]) -> None:
+        self._offer = offer
+        self._lock = Lock()
+        self._held: OuterState | None = None
+        self._settled: dict[int, tuple[Header, Outcome]] = {}
+
+    def hold(self, state: OuterState) -> None:
+        """Training continues from ``state``."""
+        with self._lock:
+            self._held = state.copy()
+            self._advance(self._held)
+
+    def settle(self, header: Header, outcome: Outcome) -> None:
+        """Record a finalized slot. ``header`` is this island's header for it."""
+        with self._lock:
+            self._settled[outcome.slot] = (header, outcome)
+            if self._held is not None:
+                self._advance(self._held)
+
+    def close(self) -> None:
+        """Release the state."""
+        with self._lock:
+            self._held = None
+            self._settled = {}
+
+    def _advance(self, held: OuterState) -> None:
+        self._settled = {slot: ended for slot, ended in self._settled.items() if slot >= held.slot}
+        state = held.copy()
+        while state.slot in self._settled:
+            header, outcome = self._settled[state.slot]
+            base = state.states[header.fragment]
+            has_same_base = (base.lineage, base.digest) == (header.lineage, header.digest)
+            is_settled = outcome.status in ("committed", "failed")
+            if not (is_settled and has_same_base):
+                break  # the island is behind or has healed; the training thread determines where to continue
+            outcome.apply(state, header.fragment)
+        self._offer(state)
+
+
+# JOINED handover
+# Pass the run's model on from an island whose data has ended, before that island leaves for good.
+
+LOOK_S = 0.25
+READ_S = 30.0  # between two reads of the marks while no peer trains
+
+
+class Handover:
+    """Keeps a member in the run, without slots, until an island that has data is a member too.
+
+    The last member holds the newest model, and the others wait for it. They can join it as they join a training one.
+    ``begin`` and ``wait`` block, so they run in a background thread on rank 0.
+
+    Args:
+        stop: Ends the wait.
+        last_served: Returns the ``time.monotonic()`` at which the island last sent a chunk of its state.
+        report_wait: Called with the reason for waiting.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        num_islands: int,
+        stop: threading.Event,
+        last_served: Callable[[], float],
+        report_wait: Callable[[Waiting | None], None],
+    ) -> None:
+        self._connection = connection
+        self._num_islands = num_islands
+        self._stop = stop
+        self._last_served = last_served
+        self._report_wait = report_wait
+        self._island = connection.membership.describe().island
+        self._takers: set[int] = set()  # the other islands that may still train
+        self._has_successor = False
+        self._next_read = 0.0
+
+    def begin(self) -> bool:
+        """Tell the Lighthouse that the data has ended. Return whether the island must stay."""
+        # Each island marks before it reads, so two that end together cannot both rely on the other.
+        self._connection.marker.mark_end_of_data()
+        self._look()
+        return bool(self.awaited())
+
+    def wait(self) -> bool:
+        """Stay for at most ``lighthouse.patience_s`` without a download. Return whether the island must still stay."""
+        deadline = Deadline(self._connection.config.patience_s, self._last_served)
+        began = time.time()
+        while self.awaited() and not deadline.expired:
+            why = "this island has no more data, and holds the newest model"
+            self._report_wait(Waiting(tuple(self.awaited()), began, why))
+            if self._stop.wait(LOOK_S):
+                break
+            self._look()
+        self._report_wait(None)
+        return bool(self.awaited())
+
+    def awaited(self) -> list[int]:
+        """Return the islands of which one has yet to take the model. It also holds after the island has left."""
+        members = self._connection.primary.saved.members
+        # A successor that stops at the same moment may have passed the membership back.
+        is_passed_on = self._island not in members or (self._has_successor and len(members) > 1)
+        return [] if is_passed_on else sorted(self._takers)
+
+    def _look(self) -> None:
+        connection = self._connection
+        saved = connection.primary.saved
+        is_current = connection.membership.lost_since is None
+        present = map(presence, connection.membership.peers if is_current else ())
+        # A peer that has overtaken this island's history has yet to load it.
+        ready = {
+            each.island
+            for each in present
+            if each.is_running and each.standing >= connection.primary.standing
+        }
+        training = (ready & saved.members) - {self._island}
+        if training & self._takers or time.monotonic() >= self._next_read:
+            self._next_read = time.monotonic() + READ_S
+            others = {*range(self._num_islands), *saved.islands} - {self._island}
+            ended = islands_without_data(connection.marker.of_own_run())
+            is_finished = connection.marker.finished_islands(connection.primary.standing)
+            self._takers = set() if is_finished else others - ended
+        elif training - self._takers:  # it may have returned with more data
+            self._next_read = min(self._next_read, time.monotonic() + connection.membership.hold_s)
+        self._has_successor = bool(training & self._takers)
+
+
+# JOINED state_transfer
 
 LINGER_S = 60.0  # how long a finished island stays for one that was lost and may be back soon
 

@@ -8,13 +8,12 @@ import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
-from torchtitan_diloco.exchange.gloo.handover import Handover
 from torchtitan_diloco.exchange.gloo.membership import Peer
 from torchtitan_diloco.exchange.gloo.slot_exchange import SlotExchange
-from torchtitan_diloco.exchange.gloo.state_transfer import StateTransfer
+from torchtitan_diloco.exchange.gloo.state_transfer import Handover, StateTransfer
+from torchtitan_diloco.exchange.timeouts import DrainDelay
 from torchtitan_diloco.exchange.transport import (
     Hello,
     Joined,
@@ -25,10 +24,9 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
     register_transport,
 )
-from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.outer.pace import Pace
+from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.outer.quorum import Header
-from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
+from torchtitan_diloco.outer.slots import ENDLESS, Pace, SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 from torchtitan_diloco.util.network import advertised
 from torchtitan_diloco.util.runtime import time

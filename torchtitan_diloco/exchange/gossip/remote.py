@@ -1,36 +1,159 @@
 """Mailbox for islands that reach each other. Each gateway serves its own inbox; the Lighthouse only supplies addresses."""
 
+import math
 import secrets
+from abc import abstractmethod
 from collections.abc import Callable
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
 import httpx
+import xxhash
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.errors import HubRefusal, UserError, WrongToken, drop_tracebacks
 from torchtitan_diloco.exchange.gloo.control_plane import TICKET
-from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
-from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
-from torchtitan_diloco.exchange.gossip.http import DEPARTURE_S, HttpMailbox
-from torchtitan_diloco.exchange.gossip.mailbox import take
-from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, require_no_other_token
+from torchtitan_diloco.exchange.gossip.mailbox import Mailbox, take
+from torchtitan_diloco.exchange.hub_client.http import HubLink
+from torchtitan_diloco.net.chunks import TokenBucket, Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.http.client import INCARNATION, ISLAND, KEPT_S, direct_client
-from torchtitan_diloco.net.http.hub_auth import CHALLENGE, PROOF, ROUTE
+from torchtitan_diloco.net.http.client import (
+    CHALLENGE,
+    CHECKSUM,
+    INCARNATION,
+    ISLAND,
+    KEPT_S,
+    PROOF,
+    ROUTE,
+    direct_client,
+    token_remedy,
+)
 from torchtitan_diloco.net.http.server import http_server, problem, rejection
+from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Problem
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
-from torchtitan_diloco.net.inbox_routes import Handler, InboxRoutes
-from torchtitan_diloco.net.progress_marks import RESET, read_marks
-from torchtitan_diloco.net.run_key import RunKey, matches
+from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, Handler, InboxRoutes, key_of
+from torchtitan_diloco.net.marks import RESET, read_marks
+from torchtitan_diloco.net.tokens import RunKey, matches
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.tracebacks import drop_tracebacks
-from torchtitan_diloco.util.listening import bind, url_of
-from torchtitan_diloco.util.network import advertised
-from torchtitan_diloco.util.runtime import time
+from torchtitan_diloco.store.folder import HubPaths
+from torchtitan_diloco.util.network import advertised, bind, url_of
+from torchtitan_diloco.util.runtime import threading, time
+
+# JOINED http
+# Heartbeats and uploads, common to the direct and the relayed mailbox.
+
+DEPARTURE_S = 2.0  # to announce a departure
+DUPLICATE_TIMEOUTS = 4  # heartbeat timeouts after which another incarnation cannot be a dead predecessor
+
+
+class HttpMailbox(Mailbox):
+    """Posts to remote inboxes. No heartbeats are sent while ``awake`` is false, so no peer waits for a frozen rank.
+
+    Each remote inbox has a heartbeat thread on rank 0, which posts the latest ``status`` and ends after posting the
+    departure. These threads raise nothing: ``outage`` passes their findings to the caller's thread.
+    """
+
+    def __init__(
+        self,
+        status: Status,
+        lighthouse: LighthouseConfig,
+        transport: TransportConfig,
+        awake: Callable[[], bool],
+    ) -> None:
+        super().__init__(status, lighthouse, transport)
+        self._awake = awake
+        self._token_path = transport.token_file
+        self._pace = TokenBucket(transport.max_bytes_per_s)
+        self._heartbeats: dict[int, threading.Thread] = {}
+        self._duplicate_since: float | None = None
+        self._turns: dict[int, int] = {}  # from the last reply
+        self._rejection: UserError | None = None
+        self._last_error = ""
+
+    @abstractmethod
+    def _request(self, island: int, method: str, path: str, **arguments: Any) -> httpx.Response:
+        """Send a request to the server of ``island``'s inbox. Raises Unreachable or RequestError."""
+
+    def put(self, peer: Member, turn: int, topic: str, data: bytes) -> None:
+        self._pace.take(len(data))
+        params = {"key": key_of(peer, turn, topic)}
+        headers = {CHECKSUM: xxhash.xxh3_64_hexdigest(data)}
+        self._request(
+            peer.island, "PUT", MESSAGE, params=params, headers=headers, content=data, timeout=self.timeout_s
+        )
+
+    def outage(self) -> str:
+        if self._rejection:
+            raise self._rejection
+        return "" if self._duplicate_since is None else "another incarnation of this island is still listed"
+
+    def close(self, phase: str) -> None:
+        super().close(phase)
+        deadline = time.monotonic() + DEPARTURE_S
+        for thread in list(self._heartbeats.values()):
+            thread.join(max(0.0, deadline - time.monotonic()))
+
+    def _publish(self) -> None:
+        self._updated.notify_all()
+
+    def _start_heartbeats(self, island: int) -> None:
+        if island not in self._heartbeats:
+            self._heartbeats[island] = self.start_thread("gossip-heartbeat", self._beat, island)
+
+    def _beat(self, island: int) -> None:
+        while True:
+            status = self.status
+            if status.gone or self._awake():
+                self._post_status(island, status)
+            if status.gone:
+                return
+            with self._updated:
+                if self.status is status:  # a change during the request is posted at once
+                    self._updated.wait(self.lighthouse.heartbeat_interval_s)
+
+    def _post_status(self, island: int, status: Status) -> None:
+        try:
+            timeout_s = self.lighthouse.heartbeat_timeout_s
+            reply = self._request(island, "POST", STATUS, json=asdict(status), timeout=timeout_s).json()
+            self._turns = {int(i): int(turn) for i, turn in dict(reply).get("turns", {}).items()}
+            self._on_reply({one["island"]: Status.from_json(one) for one in reply["islands"]})
+        except RequestError as error:
+            self._rejection = self._refusal(error)
+        except (Unreachable, ValueError, KeyError, TypeError) as error:
+            self._last_error = str(error)
+
+    def _refusal(self, error: RequestError) -> UserError:
+        island = self.status.island
+        if mismatch := Problem.of(error).mismatch(here=f"island {island}", there="the hub"):
+            return mismatch
+        sentence = f"transport.urls: the hub does not relay for this island: {error}"
+        if error.kind == "forbidden" and not self._token_path:
+            return WrongToken(f"{sentence}; {token_remedy('', island)}")
+        return HubRefusal(sentence)
+
+    def _on_reply(self, statuses: dict[int, Status]) -> None:
+        """Handle the statuses that a remote inbox lists."""
+        me = self.status
+        now = time.monotonic()
+        if statuses.get(me.island, me).member == me.member:
+            self._duplicate_since = None
+            self._rejection = None
+            return
+        since = self._duplicate_since or now  # read once, because another heartbeat thread may clear it
+        self._duplicate_since = since
+        if now - since > DUPLICATE_TIMEOUTS * self.lighthouse.heartbeat_timeout_s:
+            self._rejection = UserError(
+                f"island.id: another process is running as island {me.island}; stop it or change the id"
+            )
+
+
+# JOINED remote
 
 REACH_S = 10.0  # for the Lighthouse's first response
 
@@ -192,3 +315,119 @@ def _app_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> Starlette:
         if method != "GET"  # the only reader is in this process
     ]
     return Starlette(routes=[*routes, Route(ROUTE, partial(answer, prove))])
+
+
+# JOINED relay
+# Mailbox for islands that can only connect outwards. The hub holds all messages.
+
+CONNECTIONS = 256  # an upper limit; they are opened on demand
+
+
+class _RawLink(HubLink):
+    """Sends arbitrary requests with the hub client's TLS, token, proxy and failover handling."""
+
+    def request(self, method: str, path: str, **arguments: Any) -> httpx.Response:
+        return self._send(self._bulk, method, path, **arguments)
+
+
+class RelayMailbox(HttpMailbox):
+    """Sends and polls through the hub, from any thread of rank 0.
+
+    The peers' statuses come with the replies to this island's heartbeats, and expire after a heartbeat timeout. So
+    while the hub is unreachable, the island has no peers and trains alone.
+    """
+
+    reset = f"stop the hub and delete {HubPaths.gossip} in hub.dir"
+
+    def __init__(
+        self, lighthouse: LighthouseConfig, transport: TransportConfig,
+        status: Status, run_id: str, awake: Callable[[], bool], offline_timeout_s: float = 0.0,
+    ) -> None:  # fmt: skip
+        super().__init__(status, lighthouse, transport, awake)
+        self._link = _RawLink(transport, run_id, status.member, CONNECTIONS, self._pace)
+        self._statuses: dict[int, Status] = {}
+        self._valid_until = -math.inf
+        self._offline_timeout_s = offline_timeout_s
+        self._unacknowledged: set[str] = set()
+        self._lock = threading.Lock()
+        self._start_heartbeats(status.island)
+
+    def statuses(self) -> dict[int, Status]:
+        return self._statuses if time.monotonic() < self._valid_until else {}
+
+    def last_turns(self) -> dict[int, int]:
+        return self._turns | super().last_turns()
+
+    def offline_too_long(self) -> str:
+        silent_s = time.monotonic() - self._valid_until + self.lighthouse.heartbeat_timeout_s
+        is_too_long = 0 < self._offline_timeout_s < silent_s
+        if self.statuses() or not is_too_long:
+            return ""
+        return f"no response from {self._link.url} for {silent_s:.0f} s (island.offline_timeout_s)"
+
+    def is_hub_down(self) -> bool:
+        return not self.statuses()
+
+    def outage(self) -> str:
+        silent = f"the hub does not respond ({self._last_error or self._link.url})"
+        return super().outage() or (silent if self.is_hub_down() else "")
+
+    def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
+        # The hub keeps a message until a later poll acknowledges it, so a failed download can be repeated.
+        key = key_of(peer, turn, topic)
+        with self._lock:
+            received = self._unacknowledged
+            self._unacknowledged = set()
+        params = {"key": key, "wait_ms": int(1000 * wait_s), "ack": sorted(received)}
+        response = self._link.request(
+            "GET", MESSAGE, params=params, timeout=wait_s + self.lighthouse.heartbeat_timeout_s
+        )
+        if response.status_code == httpx.codes.NO_CONTENT:
+            return None
+        if xxhash.xxh3_64_hexdigest(response.content) != response.headers.get(CHECKSUM):
+            raise Unreachable("a message does not match its checksum")
+        with self._lock:
+            self._unacknowledged.add(key)
+        return response.content
+
+    def close(self, phase: str) -> None:
+        super().close(phase)
+        self._link.close()
+
+    def _request(self, island: int, method: str, path: str, **arguments: Any) -> httpx.Response:
+        if (
+            path == STATUS
+        ):  # a hub without a protocol number rejects this form, so its islands never see this one
+            arguments["json"] = THIS_RELEASE.to_json() | {"status": arguments["json"]}
+        return self._link.request(method, path, **arguments)
+
+    def _on_reply(self, statuses: dict[int, Status]) -> None:
+        super()._on_reply(statuses)
+        self._statuses = statuses
+        self._valid_until = time.monotonic() + self.lighthouse.heartbeat_timeout_s
+
+
+# JOINED connect
+# Open the mailbox that ``transport.kind`` selects.
+
+
+def open_mailbox(
+    island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig,
+    status: Status, run_id: str, awake: Callable[[], bool],
+) -> Mailbox:  # fmt: skip
+    """Raises UserError if the route is not configured or cannot start."""
+    from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+
+    if transport.traits.hub_http:
+        if not transport.urls:
+            raise UserError(
+                "transport.urls is empty: start `torchtitan-diloco hub serve` and give its address"
+            )
+        offline_s = island.offline_timeout_s
+        offline_s = HubTransport.offline_timeout_s if offline_s is None else offline_s
+        return RelayMailbox(lighthouse, transport, status, run_id, awake, offline_s)
+    if not lighthouse.address:
+        raise UserError(
+            "lighthouse.address is empty: start `torchtitan-diloco lighthouse` and give its address"
+        )
+    return DirectMailbox(island, lighthouse, transport, status, run_id, awake)

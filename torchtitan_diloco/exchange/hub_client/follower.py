@@ -6,11 +6,11 @@ from typing import Any, Protocol
 
 import torch
 
-from torchtitan_diloco.exchange.hub_client.catch_up import LogReader, Replayed
+from torchtitan_diloco.exchange.hub_client.state_transfer import LogReader, Replayed
 from torchtitan_diloco.exchange.transport import Heal
+from torchtitan_diloco.net.hub_messages import state_key
 from torchtitan_diloco.net.hub_protocol import Announcement, PollLog, PollRounds
-from torchtitan_diloco.net.state_key import state_key
-from torchtitan_diloco.outer.moments import new_averages
+from torchtitan_diloco.outer.slots import new_averages
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.runtime import threading
 

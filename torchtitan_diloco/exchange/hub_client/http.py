@@ -10,8 +10,8 @@ import torch
 import xxhash
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.errors import Unanswered
-from torchtitan_diloco.net.chunks import CHUNK_S, CONNECT_S, Chunks, Unreachable
+from torchtitan_diloco.errors import Unanswered, drop_tracebacks
+from torchtitan_diloco.net.chunks import CHUNK_S, CONNECT_S, Chunks, TokenBucket, Unreachable
 from torchtitan_diloco.net.errors import Kind, RequestError
 from torchtitan_diloco.net.http.client import (
     CHECKSUM,
@@ -23,6 +23,7 @@ from torchtitan_diloco.net.http.client import (
     RUN,
     ClientPool,
     DirectTransport,
+    HubAuth,
     as_header,
     host_of,
     is_direct,
@@ -30,16 +31,13 @@ from torchtitan_diloco.net.http.client import (
     route_to,
 )
 from torchtitan_diloco.net.http.hedging import LINES, Hedge
-from torchtitan_diloco.net.http.hub_auth import HubAuth
 from torchtitan_diloco.net.http.tls import client_context, distrust
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.protocol import PROTOCOL
-from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import visit_bytes
-from torchtitan_diloco.tracebacks import drop_tracebacks
 from torchtitan_diloco.util.runtime import threading
 
 STREAMS = 8  # default number of payload connections

@@ -12,13 +12,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.report_sender import ReportSender, as_reason
+from torchtitan_diloco.errors import UserError, drop_tracebacks
+from torchtitan_diloco.net.reports import ReportSender, as_reason
 from torchtitan_diloco.observe.summary.builder import TEXT_LIMIT
 from torchtitan_diloco.observe.summary.island_log import IslandLog
 from torchtitan_diloco.observe.summary.model import IslandReport, Summary
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.tracebacks import drop_tracebacks
 from torchtitan_diloco.util.runtime import report_only, start_thread, threading, time
 
 logger = logging.getLogger(__name__)

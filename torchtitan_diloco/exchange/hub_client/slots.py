@@ -8,9 +8,8 @@ from typing import Any, Literal, NamedTuple
 import torch
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.hub_client.connection import Connection
+from torchtitan_diloco.exchange.hub_client.connection import Connection, WithdrawalTimeout
 from torchtitan_diloco.exchange.hub_client.session import RETRY_S, Session
-from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import Merge, Outcome, Waiting
 from torchtitan_diloco.net.chunks import Unreachable

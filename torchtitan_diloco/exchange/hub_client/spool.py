@@ -25,6 +25,7 @@ from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Hello, Merge, register_transport
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import state_key
 from torchtitan_diloco.net.hub_protocol import (
     MODEL_RECORD,
     Admit,
@@ -50,11 +51,10 @@ from torchtitan_diloco.net.spool_files import (
     read_into,
     read_piece,
 )
-from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.net.tokens import TokenFile
-from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import ShardedTensor, chunks_of, write_bytes
+from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.util.runtime import threading, time
 
 ASK_S = 2.0  # wait for a response before reporting it as pending

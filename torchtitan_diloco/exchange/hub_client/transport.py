@@ -8,18 +8,16 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.config.validation.config_timeouts import OFFLINE_S
+from torchtitan_diloco.config.validation.timeouts import OFFLINE_S
 from torchtitan_diloco.errors import OtherDefaults, UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
-from torchtitan_diloco.exchange.drain_delay import DrainDelay
-from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.connection import Connection
-from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
 from torchtitan_diloco.exchange.hub_client.follower import Follower
 from torchtitan_diloco.exchange.hub_client.http import STREAMS, HubLink, Link
 from torchtitan_diloco.exchange.hub_client.session import Session
 from torchtitan_diloco.exchange.hub_client.slots import POLL_S, Offer, SlotExchange
-from torchtitan_diloco.exchange.hub_client.state_transfer import StateTransfer
+from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload, Replayed, StateTransfer
+from torchtitan_diloco.exchange.timeouts import DrainDelay
 from torchtitan_diloco.exchange.transport import (
     Heal,
     Hello,
@@ -29,12 +27,11 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
     register_transport,
 )
-from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.chunks import TokenBucket, Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.observe.reading import EventTail
-from torchtitan_diloco.outer.pace import Pace
 from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.runtime import time

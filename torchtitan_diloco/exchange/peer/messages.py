@@ -1,16 +1,109 @@
 """An island's state for one slot attempt, and the effects that the protocol returns to its transport."""
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from enum import Enum
-from typing import Literal
+from typing import Any, Literal, cast
 
 import torch
 
-from torchtitan_diloco.exchange.peer.peer_messages import Epoch, Message
-from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.outer.merge.slices import Division
+from torchtitan_diloco.exchange.transport import Merge, Outcome
+from torchtitan_diloco.outer.merge.merger import FEW, Division, owners
+from torchtitan_diloco.outer.merge.tensor_merger import TensorMerger
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet
 from torchtitan_diloco.outer.state import OuterStep, OuterStepResult
+
+# JOINED peer_messages
+# Control-plane messages between islands, as plain values with a JSON form.
+
+Status = Literal["committed", "void", "undecided", "failed", "behind"]
+
+
+@dataclass(frozen=True, slots=True)
+class Epoch:
+    """A membership everybody in it agrees on. ``id`` is never used twice in a run."""
+
+    id: str
+    members: tuple[Member, ...]
+
+    def islands(self) -> tuple[int, ...]:
+        return tuple(member.island for member in self.members)
+
+
+@dataclass(frozen=True, slots=True)
+class Announce:
+    """Header of the sender for a slot under an epoch.
+
+    serial: orders the sender's announcements. floor: the sender will not attempt slots below it any more.
+    """
+
+    epoch: str
+    slot: int
+    serial: int
+    floor: int
+    header: Header
+
+
+@dataclass(frozen=True, slots=True)
+class Confirm:
+    """Confirms a merge with the result's ``digest``, or aborts the attempt (None, with a reason)."""
+
+    epoch: str
+    slot: int
+    digest: str | None
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Ask:
+    """Requests the outcome of the attempt at ``slot`` under ``epoch``."""
+
+    epoch: str
+    slot: int
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The sender's knowledge of that attempt.
+
+    committed: with this digest. void: the sender has not confirmed it and never will. undecided: confirmed, outcome
+    unknown. failed: the slot was given up. behind: the slot was committed without the asker.
+    """
+
+    epoch: str
+    slot: int
+    status: Status
+    digest: str = ""
+
+
+Message = Announce | Confirm | Ask | Answer
+_KINDS: dict[str, type[Message]] = {"announce": Announce, "confirm": Confirm, "ask": Ask, "answer": Answer}
+_NAMES = {cls: name for name, cls in _KINDS.items()}
+
+
+def to_json(message: Message) -> dict[str, Any]:
+    header = {"header": message.header.to_json()} if isinstance(message, Announce) else {}
+    return {"kind": _NAMES[type(message)], **asdict(message), **header}
+
+
+def from_json(data: Mapping[str, Any]) -> Message:
+    """Raises ValueError when ``data`` is not a well-formed message."""
+    values = dict(data)
+    cls = _KINDS.get(str(values.pop("kind", None)))
+    try:
+        if cls is None:
+            raise ValueError(f"unknown kind of message {data.get('kind')!r}")
+        if cls is Announce:
+            values["header"] = Header.from_json(values["header"])
+        message = cls(**values)
+    except (TypeError, KeyError) as error:
+        raise ValueError(f"malformed message: {error}") from error
+    if not isinstance(message.slot, int) or not isinstance(message.epoch, str):
+        raise ValueError(f"malformed message: slot {message.slot!r}, epoch {message.epoch!r}")
+    return message
+
+
+# JOINED messages
 
 Stage = Literal["whole", "slices", "merged"]
 """Transfer stage: whole payloads to all members, or slices to their owners followed by merged slices to all."""
@@ -124,3 +217,65 @@ class Offer:
         assert self.epoch is not None
         needed = self.participants.members if self.participants else self.epoch.islands()
         return [m for m in self.epoch.members if m != me and m.island in needed]
+
+
+# JOINED transfer_plan
+# Plan an attempt's transfers: whole payloads among few islands, slices to their owners and back among many.
+
+
+def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
+    """Plan the first transfer after participants are selected. All members compute the same plan."""
+    assert offer.participants is not None
+    members = offer.participants.members
+    contributors = offer.participants.contributors
+    sizes, result_sizes = _slice_sizes(merge, offer.header.fragment, offer.slot, len(members))
+    stage: Stage = "whole"
+    size = offer.payload.nbytes
+    sends = [offer.payload] * len(members)
+    if sizes:
+        division = Division(owners(members, len(sizes)), sizes)
+        stage = "slices"
+        offer.division = Division(division.owners, result_sizes)
+        size = division.nbytes(island)
+        sends = [division.part(offer.payload, i) for i in members]
+    # A non-contributing member receives the result and owns slices, but sends no delta.
+    if island not in contributors:
+        sends = [offer.payload[:0]] * len(members)
+    return _bulk(offer, stage, sends, [size if i in contributors else 0 for i in members])
+
+
+def second_transfer(offer: Offer, part: torch.Tensor) -> Transfer:
+    """Plan the all-gather of the merged slices."""
+    assert offer.participants is not None and offer.division is not None
+    coming = [offer.division.nbytes(i) for i in offer.participants.members]
+    return _bulk(offer, "merged", [part] * len(coming), coming)
+
+
+def _slice_sizes(
+    merge: Merge, fragment: int, slot: int, members: int
+) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the slice sizes of a payload and of the result. Both are empty if every member merges for itself."""
+    merger = cast(TensorMerger, merge)  # the widest interface; a plug-in's may have only that of ``Merge``
+    if getattr(merge, "needs_owners", False):
+        return merger.sizes(fragment, slot), merger.result_sizes(fragment, slot)
+    # Each of M islands sends M - 1 payloads in an all-gather, but only 2 (M - 1) / M through owners.
+    sizes = merge.sizes(fragment) if members > FEW else ()
+    if len(sizes) <= 1:
+        return (), ()
+    result_sizes = merger.result_sizes(fragment, slot) if hasattr(merge, "result_sizes") else sizes
+    return sizes, result_sizes
+
+
+def _bulk(offer: Offer, stage: Stage, sends: Sequence[torch.Tensor], sizes: Sequence[int]) -> Transfer:
+    assert offer.epoch is not None and offer.participants is not None
+    offer.stage = stage
+    members = tuple(m for m in offer.epoch.members if m.island in offer.participants.members)
+    return Transfer(
+        (offer.slot, offer.epoch.id),
+        stage,
+        offer.header.fragment,
+        members,
+        whole=members == offer.epoch.members,
+        sends=tuple(sends),
+        sizes=tuple(sizes),
+    )

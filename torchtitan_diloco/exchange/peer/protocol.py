@@ -16,9 +16,23 @@ from dataclasses import replace
 
 import torch
 
-from torchtitan_diloco.exchange.peer.messages import Abandon, Effect, Finished, Offer, Phase, Renew, Send
-from torchtitan_diloco.exchange.peer.peer_messages import Announce, Answer, Ask, Confirm, Epoch, Message
-from torchtitan_diloco.exchange.peer.transfer_plan import first_transfer, second_transfer
+from torchtitan_diloco.exchange.peer.messages import (
+    Abandon,
+    Announce,
+    Answer,
+    Ask,
+    Confirm,
+    Effect,
+    Epoch,
+    Finished,
+    Message,
+    Offer,
+    Phase,
+    Renew,
+    Send,
+    first_transfer,
+    second_transfer,
+)
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA, NOT_FINITE, Cause

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.store import Store
-from torchtitan_diloco.net.amendments import CHOICES, Entry, require_method
+from torchtitan_diloco.net.hub_commands import CHOICES, Entry, require_method
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer.budget import is_automatic
-from torchtitan_diloco.outer.history.amendment_requests import changes_of, describe
 from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, WEIGHTS, Amendment, Changes
+from torchtitan_diloco.outer.history.in_effect import changes_of, describe
 from torchtitan_diloco.outer.slots import SlotClock
 
 MOST_PENDING = 100

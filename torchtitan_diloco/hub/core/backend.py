@@ -6,8 +6,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.hub.core.slot import MergeJob
-from torchtitan_diloco.hub.storage.result_files import ResultFiles
-from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
+from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultFiles, ResultLog
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.kernels.jit import want_outer_step

@@ -14,29 +14,25 @@ from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import OtherDefaults
 from torchtitan_diloco.hub.core.amendment_queue import fitted, require_values
 from torchtitan_diloco.hub.core.backend import MergeBackend
-from torchtitan_diloco.hub.core.barrier import BarrierRounds
 from torchtitan_diloco.hub.core.handshake import Handshake
-from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
-from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy
+from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase, Timeouts
+from torchtitan_diloco.hub.core.policy import BarrierRounds, HubContext, RoundPolicy
 from torchtitan_diloco.hub.core.recovery import RETURN_S, Recovery
 from torchtitan_diloco.hub.core.rounds import QuorumRounds, Script
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
-from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog, outweighs
-from torchtitan_diloco.hub.storage.store import NoStore, Store
-from torchtitan_diloco.net.amendments import Entry, run_is_done
+from torchtitan_diloco.hub.storage.store import DiskPolicy, NoStore, Store
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
+from torchtitan_diloco.net.hub_commands import Entry, run_is_done
+from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord, key_of_state
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.state_key import key_of_state
-from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.history.amendments import TOKENS, amended
 from torchtitan_diloco.outer.outcome import Cause
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import MissingPlugin
+from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.runtime import time
 

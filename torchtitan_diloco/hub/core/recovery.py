@@ -8,8 +8,7 @@ from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.storage.result_log import ResultLog
 from torchtitan_diloco.hub.storage.store import StoredState
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_messages import SlotRecord
-from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.net.hub_messages import SlotRecord, state_key
 from torchtitan_diloco.outer.history.lineage import have_diverged, takes_precedence
 from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.merge.merger import Merger

@@ -11,13 +11,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
-from torchtitan_diloco.hub.core.grace import grace_s, longest_grace_s
+from torchtitan_diloco.config.schema.semi_sync import DecoupledConfig
 from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
-from torchtitan_diloco.hub.core.pacing import Pacing
+from torchtitan_diloco.hub.core.pacing import Pacing, grace_s, longest_grace_s
 from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy, SlotFailure
-from torchtitan_diloco.hub.core.screening import Screened, Screening
-from torchtitan_diloco.hub.core.submissions import Submission, Submissions
+from torchtitan_diloco.hub.core.submissions import Screened, Screening, Submission, Submissions
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.hub_protocol import Announcement, Consumed, Pending, Unknown, Withdrawn

@@ -8,29 +8,79 @@ import torch
 
 from torchtitan_diloco.hub.core.amendment_queue import AmendmentQueue
 from torchtitan_diloco.hub.core.backend import MergeBackend
-from torchtitan_diloco.hub.core.receipts import ReceiptLog
 from torchtitan_diloco.hub.core.recovery import apply_commit, replay_log
 from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
-from torchtitan_diloco.hub.storage.offload import Holder, Offloader
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
-from torchtitan_diloco.hub.storage.store import Snapshot, Store, StoredState
+from torchtitan_diloco.hub.storage.store import DiskPolicy, Holder, Offloader, Snapshot, Store, StoredState
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
-from torchtitan_diloco.net.state_key import state_key
-from torchtitan_diloco.outer import model_outputs
+from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord, state_key
+from torchtitan_diloco.outer import spec as model_outputs
 from torchtitan_diloco.outer.budget import highest_budget
-from torchtitan_diloco.outer.defaults import RunDefaults
 from torchtitan_diloco.outer.history.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.history.rollback import is_undone
-from torchtitan_diloco.outer.identity import as_settings, identity_in
-from torchtitan_diloco.outer.outcome import NOT_FINITE, Cause
+from torchtitan_diloco.outer.outcome import NOT_FINITE, Cause, Receipt, Receipts
 from torchtitan_diloco.outer.quorum import Header
-from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
+from torchtitan_diloco.outer.spec import RunDefaults, as_settings, identity_in
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 from torchtitan_diloco.store.milestones import step_at
+
+# JOINED receipts
+# Remember the slots that consumed each island's latest deltas, however long the island is away.
+
+OUTSTANDING = 2
+"""Deltas that an island can have outstanding per fragment: a regular one, and the one that it sends as it stops."""
+
+
+class ReceiptLog:
+    """The latest slot records of each island and fragment.
+
+    They are saved with the state and sent to a returning island, which then knows which deltas not to send again. So a
+    delta counts once, even if both sides restart. Used on the hub's event loop.
+    """
+
+    def __init__(self, fragments: int = 1, records: Iterable[SlotRecord] = ()) -> None:
+        self._fragments = fragments
+        self._latest: dict[tuple[int, int], list[SlotRecord]] = {}
+        for record in sorted(records, key=lambda record: record.slot):
+            self.add(record)
+
+    def add(self, record: SlotRecord) -> None:
+        for island in record.takers:
+            key = island, record.slot % self._fragments
+            earlier = [each for each in self._latest.get(key, ()) if each.slot < record.slot]
+            self._latest[key] = [*earlier, record][-OUTSTANDING:]
+
+    def records(self) -> dict[int, SlotRecord]:
+        """Return the records to store, by slot."""
+        return {record.slot: record for records in self._latest.values() for record in records}
+
+    def of(self, island: int) -> tuple[Receipt, ...]:
+        return tuple(
+            Receipt(
+                record.number_of(island),
+                record.slot,
+                island in record.participants,
+                record.discount_of(island),
+            )
+            for fragment in range(self._fragments)
+            for record in self._latest.get((island, fragment), ())
+        )
+
+    def consumer(self, island: int, number: int) -> SlotRecord | None:
+        """Return the slot that consumed a submission, or a later one. None means that it can still be merged."""
+        records = self._latest.get((island, number % self._fragments), [])
+        for record in records:
+            # Older records lack the numbers. Their islands had one delta outstanding.
+            if number == record.number_of(island) or (not record.numbers and number <= record.slot):
+                return record
+        # A delta that is older than all remembered ones is a late duplicate, whose receipt they have displaced.
+        forgotten = len(records) == OUTSTANDING and all(number < each.number_of(island) for each in records)
+        return records[0] if forgotten else None
+
+
+# JOINED run
 
 REMEMBERED = 256  # slot outcomes retained for late requests
 PAUSE_S = 5.0  # within which a joining island asks again

@@ -12,8 +12,15 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA, Cause
-from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, select_participants, settled
-from torchtitan_diloco.outer.shares import Weight, weights
+from torchtitan_diloco.outer.quorum import (
+    Header,
+    Member,
+    ParticipantSet,
+    Weight,
+    select_participants,
+    settled,
+    weights,
+)
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 
 

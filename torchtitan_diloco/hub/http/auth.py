@@ -1,18 +1,41 @@
 """Authentication and authorization of hub requests."""
 
+import asyncio
 import hmac
 import ipaddress
 import logging
+import os
+import ssl
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Generic, TypeVar
 
+import uvicorn
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.http.hub_auth import client_proof, server_proof
-from torchtitan_diloco.net.run_key import matches
-from torchtitan_diloco.net.tokens import OPERATOR, OWNER, READER, account_digests, digest, proof_of
+from torchtitan_diloco.net.http.client import CHALLENGE, PROOF, client_proof, server_proof
+from torchtitan_diloco.net.http.server import peer_of, rejection
+from torchtitan_diloco.net.http.tls import server_context
+from torchtitan_diloco.net.tokens import (
+    OPERATOR,
+    OWNER,
+    READER,
+    account_digests,
+    digest,
+    matches,
+    proof_of,
+    read_tokens,
+)
 from torchtitan_diloco.store.folder import island_name
 
 logger = logging.getLogger(__name__)
+
+# JOINED auth
 
 FAILURES = 10  # wrong tokens per address and WINDOW_S before further ones are rate-limited
 WINDOW_S = 60.0
@@ -52,7 +75,7 @@ class Access:
         return self._tokens is None or not self._tokens.keys().isdisjoint({OWNER, island_name(island)})
 
     def answer(self, challenge: str, proof: str, peer: str) -> str:
-        """Prove to a client that this server holds its token; see ``net.http.hub_auth``. Raises as ``check`` does."""
+        """Prove to a client that this server holds its token; see ``net.http.client``. Raises as ``check`` does."""
         for key in (self._tokens or account_digests()).values():
             if matches(proof, client_proof(key, challenge)):
                 return server_proof(key, challenge)
@@ -122,3 +145,79 @@ def _network(peer: str) -> str:
     if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is None:
         return str(ipaddress.ip_network((address, 64), strict=False))
     return peer
+
+
+# JOINED challenge
+# The route by which a server proves that it holds a client's token. ``net.http.client`` is the client's side.
+
+
+def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = dict) -> Route:
+    """Build the route. ``headers`` returns those that the server adds to every response."""
+
+    async def answer(request: Request) -> Response:
+        challenge = request.headers.get(CHALLENGE, "")
+        try:
+            proof = access.answer(challenge, request.headers.get(PROOF, ""), peer_of(request))
+            response = Response(headers={PROOF: proof})
+        except RequestError as error:
+            response = rejection(error, 429 if isinstance(error, Busy) else 403)
+        response.headers.update(headers())
+        return response
+
+    return Route("/proof", answer)
+
+
+# JOINED reloading
+# Pick up changed tokens and certificates while a server runs.
+
+T = TypeVar("T")
+
+
+class WatchedFiles(Generic[T]):
+    """Whenever the files have changed, calls ``read`` in a thread and ``apply`` in the event loop.
+
+    If either fails, the previous version stays in use.
+    """
+
+    def __init__(self, paths: list[str], read: Callable[[], T], apply: Callable[[T], None]) -> None:
+        self._paths, self._read, self._apply = paths, read, apply
+        self._seen: object = None  # the files may have changed since the server read them
+        self._problem = ""
+
+    def _version(self) -> object:
+        # A change of permissions shows in ctime.
+        return [(s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for s in map(os.stat, self._paths)]
+
+    async def check(self) -> None:
+        try:
+            if (now := await asyncio.to_thread(self._version)) != self._seen:
+                self._apply(await asyncio.to_thread(self._read))
+                if self._seen is not None:
+                    logger.info("reloaded %s", " and ".join(self._paths))
+            self._seen, self._problem = now, ""
+        except (OSError, UserError) as error:
+            if self._problem != (problem := str(error)):
+                logger.warning("%s; the previous version stays in use", problem)
+            self._problem = problem
+
+
+def reload_credentials(config: uvicorn.Config, access: Access, tokens: str) -> None:
+    """Have a server check its certificate and the file ``tokens`` about once a second."""
+    cert, key = str(config.ssl_certfile or ""), str(config.ssl_keyfile or "")
+    watched: list[WatchedFiles[Any]] = []
+
+    def serve(context: ssl.SSLContext) -> None:
+        """Switch new connections to ``context``. A failed load into the server's own would leave it without a key."""
+        assert config.ssl is not None
+        config.ssl.sni_callback = lambda connection, _name, _initial: setattr(connection, "context", context)
+
+    async def check() -> None:
+        for files in watched:
+            await files.check()
+
+    if tokens:
+        watched.append(WatchedFiles([tokens], partial(read_tokens, tokens), access.replace))
+    if cert:
+        watched.append(WatchedFiles([cert, key or cert], partial(server_context, cert, key), serve))
+    if watched:
+        config.callback_notify, config.timeout_notify = check, 0

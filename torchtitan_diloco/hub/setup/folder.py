@@ -20,7 +20,7 @@ from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_author
 from torchtitan_diloco.net.tokens import OPERATOR, READER, read_token_table
 from torchtitan_diloco.store.folder import island_name
 from torchtitan_diloco.util.files import write_whole
-from torchtitan_diloco.util.listening import url_of
+from torchtitan_diloco.util.network import url_of
 
 CONFIG, TOKENS, SITES = "hub.toml", "tokens.toml", "sites"
 CA_CERT, CA_KEY, CERT, KEY = "ca.pem", "ca.key", "hub.pem", "hub.key"

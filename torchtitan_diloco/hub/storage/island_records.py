@@ -4,17 +4,75 @@ An incarnation ends when the hub accepts a later one, or when it leaves through 
 log is stored with the hub's state, so that a restarted hub still rejects replaced incarnations.
 """
 
+import asyncio
 import json
+import logging
+import threading
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.hub.storage.write_queue import WriteQueue
+from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.util.schema import convert
+
+logger = logging.getLogger(__name__)
+
+# JOINED write_queue
+# Small durable writes, kept in order and off the event loop.
+
+
+class WriteQueue:
+    """Runs writes immediately, or in a thread while ``deferred`` is set.
+
+    Whoever defers must await ``flushed`` before revealing a change. After a deferred write fails, no later one runs.
+    """
+
+    def __init__(self) -> None:
+        self.deferred = False
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="hub-journal")
+        self._last: Future[None] | None = None
+
+    def submit(self, write: Callable[[], None]) -> None:
+        previous = self._last
+
+        def run() -> None:
+            if previous is not None:
+                previous.result()
+            write()
+
+        if self.deferred:
+            self._last = self._thread.submit(run)
+        else:
+            run()
+
+    @property
+    def is_busy(self) -> bool:
+        return self._last is not None and not self._last.done()
+
+    def wait(self) -> None:
+        """Block until the submitted writes are durable. Raises the error of a failed one."""
+        if self._last is not None:
+            self._last.result()
+
+    async def flushed(self) -> None:
+        """Like ``wait``, for the event loop."""
+        if self._last is None or self._last.done():
+            self.wait()
+        else:
+            await asyncio.shield(asyncio.wrap_future(self._last))
+
+    def close(self) -> None:
+        self._thread.shutdown()
+
+
+# JOINED island_records
 
 REMEMBERED = 1000  # incarnations per island
 
@@ -78,3 +136,45 @@ class IncarnationLog:
             write_whole(HubPaths(folder).incarnations, [content])
         except OSError as error:
             raise unwritable(folder, error, "hub.dir") from None
+
+
+# JOINED gossip_progress
+# Store the last turn of each gossip island, so that a restarted hub still knows which one holds the latest model.
+
+SAVE_S = 5.0
+
+
+class _Stored(msgspec.Struct):
+    run_id: str
+    turns: dict[int, int]
+
+
+class GossipProgress:
+    def __init__(self, folder: Path, run_id: str, relay: Inbox) -> None:
+        """Load the stored turns into ``relay``, unless they are another run's. Raises UserError."""
+        self._file, self._run_id, self._relay = HubPaths(folder).gossip, run_id, relay
+        self._lock = threading.Lock()
+        try:
+            stored = msgspec.json.decode(self._file.read_bytes(), type=_Stored)
+            relay.turns |= stored.turns if stored.run_id == run_id else {}
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError) as error:
+            raise UserError(
+                f"hub.dir: {self._file} cannot be read ({error}); delete it, and start the most advanced island first"
+            ) from None
+        self._saved = dict(relay.turns)
+
+    def save(self) -> None:
+        with self._lock:
+            if (turns := dict(self._relay.turns)) != self._saved:
+                try:
+                    write_whole(self._file, [msgspec.json.encode(_Stored(self._run_id, turns))])
+                    self._saved = turns
+                except OSError as error:
+                    logger.warning("cannot write %s: %s", self._file, error.strerror)
+
+    async def keep_saving(self) -> None:
+        while True:
+            await asyncio.sleep(SAVE_S)
+            await asyncio.to_thread(self.save)

@@ -21,15 +21,18 @@ import json
 import logging
 import os
 import secrets
+import shutil
 import threading
 import time
+import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import torch
@@ -37,27 +40,82 @@ import xxhash
 
 from torchtitan_diloco.errors import OtherRelease, Resumable, UserError, unwritable
 from torchtitan_diloco.hub.remote_tensor import digest_of
-from torchtitan_diloco.hub.storage import discarded
-from torchtitan_diloco.hub.storage.island_records import IncarnationLog
+from torchtitan_diloco.hub.storage.island_records import IncarnationLog, WriteQueue
 from torchtitan_diloco.hub.storage.journal import JournalIndex, checked, with_checksum
-from torchtitan_diloco.hub.storage.milestones import HubMilestones
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
-from torchtitan_diloco.hub.storage.write_queue import WriteQueue
-from torchtitan_diloco.net.amendments import Entry
+from torchtitan_diloco.hub.storage.tensor_files import HubMilestones, TensorFiles, fragment_of
+from torchtitan_diloco.net.hub_commands import Entry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
-from torchtitan_diloco.outer.history.rollback import generation_of, rollbacks_of, since
-from torchtitan_diloco.outer.identity import Identity
+from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.registry import MissingPlugin, PluginError
+from torchtitan_diloco.outer.spec import Identity
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.store.folder import HubPaths
-from torchtitan_diloco.store.hub_terms import FORMAT, NewerFormat, current_manifest
-from torchtitan_diloco.store.milestones import Milestone, milestones
+from torchtitan_diloco.store import milestones
+from torchtitan_diloco.store.folder import DISCARDED, HubPaths
+from torchtitan_diloco.store.hub_state import FORMAT, NewerFormat, current_manifest
+from torchtitan_diloco.store.milestones import Milestone, list_milestones
 from torchtitan_diloco.store.model_record import ModelRecord
-from torchtitan_diloco.util.files import write_whole
-from torchtitan_diloco.util.runtime import report_only, start_thread
+from torchtitan_diloco.util.files import sync, write_whole
+from torchtitan_diloco.util.runtime import follow, report_only, start_thread
 
 logger = logging.getLogger(__name__)
+
+# JOINED discarded
+# Keep the hub's stored state when a rollback replaces it.
+
+
+def keep_state(folder: Path, parts: TensorFiles, generation: int) -> None:
+    """Link the stored state into ``discarded/<generation>/``, from which another hub can be started. Raises OSError.
+
+    A worker with a disk of its own keeps its files there, in ``milestones/workers/discarded-<generation>``.
+    """
+    hub = HubPaths(folder)
+    aside = HubPaths(hub.discarded / str(generation))
+    if aside.state.exists() or not hub.state.exists():
+        return
+    aside.path.mkdir(parents=True, exist_ok=True)
+    for entry in json.loads(hub.state.read_bytes())["files"].values():
+        if (source := hub.parts / entry["file"]).exists():
+            milestones.link_or_copy(source, aside.parts / source.name)
+            sync(aside.parts)
+        else:
+            parts.pin(source.name, f"{DISCARDED}-{generation}", source.name)
+    shutil.copyfile(hub.journal, aside.journal)
+    sync(aside.journal)
+    milestones.link_or_copy(hub.state, aside.state)  # last, so that it marks a complete copy
+    for path in (aside.path, hub.discarded):
+        sync(path)
+
+
+def discard_milestones(folder: Path, rollbacks: Sequence[Rollback]) -> None:
+    """Move aside the hub's milestones that the rollbacks discard. Raises OSError.
+
+    A hub that was restored from a backup learns of earlier rollbacks only now, and keeps the milestones made since.
+    """
+    kept = HubPaths(folder).milestones
+    for rollback in rollbacks:
+        newer = [
+            each.path
+            for each in milestones.list_milestones(kept)
+            if each.outer and generation_of(each.outer) >= rollback.generation
+        ]
+        milestones.set_aside_after(kept, rollback.step, rollback.slot, spare=newer)
+
+
+# JOINED policy
+# How the hub trades memory, disk traffic and recovery time.
+
+
+@dataclass(frozen=True, slots=True)
+class DiskPolicy:
+    """See ``hub.save_interval_s``, ``hub.write_backlog_mb`` and ``[milestones]``."""
+
+    save_interval_s: float = 0.0
+    backlog_bytes: int = 4096 << 20
+    milestone_interval: int = 0
+    milestones_kept: int = 0
+
+
+# JOINED store
 
 RESIDUAL = "residual."
 
@@ -331,7 +389,7 @@ class FileStore(Store):
         self._milestones.record = record
 
     def milestones(self) -> list[Milestone]:
-        return milestones(self._milestones.folder)
+        return list_milestones(self._milestones.folder)
 
     def read_milestone(self, milestone: Milestone) -> Snapshot:
         try:
@@ -479,9 +537,9 @@ class FileStore(Store):
         self.writes.wait()  # for the journal lines that the manifest counts
         self._check_epoch()
         if rollbacks := since(rollbacks_of(manifest["state"]), self._published_generation):
-            discarded.keep_state(self._folder, self._parts, rollbacks[-1].generation)
+            keep_state(self._folder, self._parts, rollbacks[-1].generation)
         write_whole(HubPaths(self._folder).state, [with_checksum(manifest)])
-        discarded.discard_milestones(self._folder, rollbacks)
+        discard_milestones(self._folder, rollbacks)
         self._published_generation = generation_of(manifest["state"])
         kept = {entry["file"] for entry in manifest["files"].values()}
         with self._condition:
@@ -501,3 +559,37 @@ class FileStore(Store):
             self._journal.close()
         if self._unsaved is not None:
             raise self._unsaved
+
+
+# JOINED offload
+# Move tensors that only a state transfer needs from memory to temporary files.
+
+
+class Holder(Protocol):
+    data: torch.Tensor
+
+
+class Offloader:
+    """Replaces the tensors of holders with ``offload(tensor)`` in a thread, without keeping the holders alive."""
+
+    def __init__(self, offload: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        self._offload = offload
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="offload")
+        self._started: weakref.WeakKeyDictionary[Holder, Future[None]] = weakref.WeakKeyDictionary()
+
+    def start(self, holder: Holder) -> None:
+        """Idempotent."""
+        if holder not in self._started:
+            moved = self._thread.submit(self._move, weakref.ref(holder))
+            self._started[holder] = follow("offload", moved, on_failure=report_failed_write)
+
+    def is_done(self, holder: Holder) -> bool:
+        """Whether the attempt has ended. After a failure the tensor stays in memory."""
+        return holder in self._started and self._started[holder].done()
+
+    def _move(self, reference: Callable[[], Holder | None]) -> None:
+        if (holder := reference()) is not None:
+            try:
+                holder.data = self._offload(holder.data)
+            except OSError as error:
+                logger.warning("%d bytes of a state transfer stay in memory: %s", holder.data.nbytes, error)

@@ -30,8 +30,7 @@ from torchtitan_diloco.hub.remote_tensor import (
     RemoteUpload,
     remote_tensor,
 )
-from torchtitan_diloco.hub.storage.result_files import ResultFiles
-from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
+from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultFiles, ResultLog
 from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.workers.service import FENCED, START

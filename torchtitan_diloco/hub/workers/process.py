@@ -13,16 +13,15 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.http.auth import Access, reload_credentials
 from torchtitan_diloco.hub.http.bodies import server_of
-from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.service import WorkerService
 from torchtitan_diloco.net.http.server import ListeningSocket
 from torchtitan_diloco.net.http.tls import check_certificate, client_context
 from torchtitan_diloco.net.tokens import hub_digests, read_secret
-from torchtitan_diloco.util.listening import bind, url_of
 from torchtitan_diloco.util.logs import log_to_stderr
+from torchtitan_diloco.util.network import bind, url_of
 from torchtitan_diloco.util.process import Child, die_with_parent
 from torchtitan_diloco.util.runtime import report_only, start_thread
 

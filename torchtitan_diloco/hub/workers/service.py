@@ -26,9 +26,9 @@ from torchtitan_diloco.hub.core.backend import replay_result
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.auth import ISLANDS, Access
 from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, STATUS, member_of, serve_chunk
-from torchtitan_diloco.hub.storage.result_files import ResultFiles
+from torchtitan_diloco.hub.storage.result_log import ResultFiles
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
-from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.errors import RequestError, decoded, message
 from torchtitan_diloco.net.http.body import body_of, take_chunk
 from torchtitan_diloco.net.http.client import EPOCH, ISLAND, RUN, as_header
 from torchtitan_diloco.net.http.server import peer_of, problem, rejection
@@ -36,7 +36,6 @@ from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tokens import digest as hashed
-from torchtitan_diloco.net.validation import decoded, message
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.kernels.jit import want_outer_step

@@ -18,8 +18,7 @@ from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.durations import UsualDuration
 from torchtitan_diloco.util.process import LAUNCHER_PID
 from torchtitan_diloco.util.runtime import report_only, start_thread
-from torchtitan_diloco.util.times import epoch_seconds
-from torchtitan_diloco.util.units import size
+from torchtitan_diloco.util.units import epoch_seconds, size
 
 logger = logging.getLogger(__name__)
 

@@ -15,10 +15,9 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.errors import RequestError, whole
 from torchtitan_diloco.net.http.client import CHECKSUM
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.validation import whole
 from torchtitan_diloco.outer.sharded import read_bytes
 
 CHUNK_LIMIT = 16 << 20  # payload bytes per request

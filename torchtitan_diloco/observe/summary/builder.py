@@ -9,10 +9,8 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
-from torchtitan_diloco.observe.figures import TokenCounts
-from torchtitan_diloco.observe.scores import mixture_loss
+from torchtitan_diloco.observe.figures import TokenCounts, mixture_loss
 from torchtitan_diloco.observe.summary import records
-from torchtitan_diloco.observe.summary.delay import DelayMeter
 from torchtitan_diloco.observe.summary.model import (
     ACTIVE,
     LATEST,
@@ -23,12 +21,11 @@ from torchtitan_diloco.observe.summary.model import (
     Fault,
     Merge,
     Sample,
+    Series,
     Summary,
     Totals,
 )
-from torchtitan_diloco.observe.summary.node_time import NodeMeter
-from torchtitan_diloco.observe.summary.series import Series
-from torchtitan_diloco.observe.summary.timing import StallMeter
+from torchtitan_diloco.observe.summary.timing import DelayMeter, NodeMeter, StallMeter
 from torchtitan_diloco.outer.history.amendments import SYNC_EVERY
 from torchtitan_diloco.store.events import ALL_REJECTED, MILESTONE_COMMAND, NOT_JOINED, describe_wait
 

@@ -1,26 +1,316 @@
 """Follow the event logs in a run folder, without writing to it."""
 
+import logging
 import multiprocessing
 import os
 import re
 import threading
 import time
 import tomllib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
+from copy import deepcopy
+from functools import reduce
 from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.chain_record import is_chain_stopped, read_chain
+from torchtitan_diloco.observe.figures import TokenCounts, total
+from torchtitan_diloco.observe.reading import is_chain_stopped, read_chain
+from torchtitan_diloco.observe.summary.builder import SummaryBuilder, outage_cause
 from torchtitan_diloco.observe.summary.island_log import IslandLog
-from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run, Summary
-from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
-from torchtitan_diloco.observe.summary.stored import Received, load_hub_report, load_hub_state, load_reports
+from torchtitan_diloco.observe.summary.model import (
+    LATEST,
+    POINTS,
+    HubReport,
+    HubState,
+    IslandReport,
+    Run,
+    Sample,
+    Series,
+    Summary,
+    Timeline,
+    Totals,
+)
+from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.amendment_requests import unsent_scale
 from torchtitan_diloco.store.events import ALL_REJECTED
-from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths
-from torchtitan_diloco.store.rollback_requests import requested_rollbacks
+from torchtitan_diloco.store.folder import ANY_ISLAND, HubPaths, IslandPaths, RunPaths
+from torchtitan_diloco.store.migrations import records as migrations
+from torchtitan_diloco.store.rollbacks import requested_rollbacks
+from torchtitan_diloco.util.files import write_whole
+
+logger = logging.getLogger(__name__)
+
+# JOINED rollbacks
+# Correct the reports of islands that have yet to follow a rollback, or that the hub has retired or finds unmerged.
+
+
+def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
+    """Replace the reports that lack a rollback which is ``known``, or which the hub or another island has followed."""
+    steps = {rollback.generation: rollback.step for rollback in known}
+    steps |= run.hub_state.rollbacks if run.hub_state else {}
+    for summary in run.summaries().values():
+        steps |= summary.rollbacks
+    for island, summary in run.summaries().items():
+        followed = max(summary.rollbacks, default=0)
+        if missed := {generation: step for generation, step in steps.items() if generation > followed}:
+            after = rolled_back(island, summary, min(missed.values()))
+            after.rollbacks = summary.rollbacks | missed
+            run.islands[island] = replace(run.islands[island], summary=after)
+
+
+def mark_retired(run: Run) -> None:
+    for island in run.islands.keys() & (run.hub_state.retired if run.hub_state else ()):
+        run.islands[island] = replace(run.islands[island], retired=True)
+
+
+def mark_unmerged(run: Run) -> None:
+    for island, report in run.islands.items():
+        if (watch := run.watch_of(island)) and watch.is_unmerged:
+            run.islands[island] = replace(report, unmerged_s=watch.unmerged_s)
+
+
+def rolled_back(island: int, summary: Summary, step: int) -> Summary:
+    """Return a copy without the steps after ``step``. Its token counts are an estimate from the steps."""
+    builder = SummaryBuilder(island)
+    builder.summary = after = deepcopy(summary)
+    if step >= summary.totals.step:
+        return after
+    builder.roll_back(step)
+    after.state = "stopped" if summary.state == "done" else summary.state
+    if (counts := after.account) is not None:
+        lost = max(
+            counts.pending, min(summary.totals.tokens - after.totals.tokens, counts.merged + counts.pending)
+        )
+        counts.merged -= lost - counts.pending
+        counts.lost["rollback"], counts.sent = counts.lost.get("rollback", 0) + lost, []
+    return after
+
+
+# JOINED earlier_logs
+# Join the summaries of an island's event logs. An island begins a new log when it has lost its folder.
+
+MOST_LOGS = 4
+"""The earlier logs that are kept apart. A late report from one of them, or its return from a backup, counts only once."""
+
+T = TypeVar("T")
+
+
+def earlier_logs(logs: Sequence[Summary], origin: float | None) -> list[Summary]:
+    """Return what to keep of an island's ``logs`` when the one that began at ``origin`` is its current one."""
+    kept = [log for log in logs if log.origin not in (None, origin)]
+    if len(kept) > MOST_LOGS:
+        return [joined(kept[:2]), *kept[2:]]
+    return kept
+
+
+def joined(logs: Sequence[Summary]) -> Summary:
+    """Return the last summary, with the counts, curves and faults of the earlier ones before its own."""
+    return reduce(_continued, logs)
+
+
+def _continued(past: Summary, now: Summary) -> Summary:
+    followed = max(past.rollbacks, default=0)
+    if missed := [step for generation, step in now.rollbacks.items() if generation > followed]:
+        past = rolled_back(0, past, min(missed))
+    assert past.origin is not None
+    origin = past.origin + past.totals.t if now.origin is None else now.origin
+    # The current log keeps its times, even if the site's clock has been set back.
+    offset_s = max(origin - past.origin, past.totals.t)
+    before = replace(past.totals, t=offset_s)
+    carried = _carried_account(past, now)
+    unconfirmed = past.unconfirmed_tokens + (past.account.pending if carried and past.account else 0)
+
+    def later(t: float | None) -> float | None:
+        return None if t is None else t + offset_s
+
+    def samples(old: Series[Sample], new: Series[Sample]) -> Series[Sample]:
+        return _series([*old.all(), *(_sample_after(before, each) for each in new.all())])
+
+    # The new log's first event ends the interruption that the old one ends with.
+    faults = [replace(each, recovery_s=each.recovery_s or offset_s - each.t) for each in past.faults]
+    faults += [replace(each, t=each.t + offset_s) for each in now.faults]
+    history = [*past.curve()[1:], *(_totals_after(before, each) for each in now.history.all())]
+    held_out = [*past.latest_held_out, *(_sample_after(before, each) for each in now.latest_held_out)]
+    has_other_data = now.validated_on not in (None, past.validated_on)
+    validated_since = past.totals.step + 1 if has_other_data else past.validated_since
+    return replace(
+        now,
+        origin=origin - offset_s,
+        log_origin=now.origin,
+        unconfirmed_tokens=unconfirmed,
+        totals=_totals_after(before, now.totals),
+        history=_series(history),
+        peaks=past.peaks + now.peaks,
+        held_out=samples(past.held_out, now.held_out),
+        latest_held_out=held_out[-LATEST:],
+        validated_since=now.validated_since or validated_since,
+        delta_norms=samples(past.delta_norms, now.delta_norms),
+        outliers=samples(past.outliers, now.outliers),
+        consensus={
+            name: samples(past.consensus.get(name, Series()), now.consensus.get(name, Series()))
+            for name in past.consensus | now.consensus
+        },
+        timeline=_timeline(past, now, offset_s),
+        faults=faults[-POINTS:],
+        fault_count=past.fault_count + now.fault_count,
+        contributions=_contributions(past, now),
+        landmarks=past.landmarks | {slot: t + offset_s for slot, t in now.landmarks.items()},
+        rollbacks=past.rollbacks | now.rollbacks,
+        rollback_times={key: t + offset_s for key, t in now.rollback_times.items()} | past.rollback_times,
+        deadline=later(now.deadline),
+        checkpoint_t=later(now.checkpoint_t),
+        merge_t=later(now.merge_t),
+        resumed_t=later(now.resumed_t),
+        repeated_s=past.repeated_s + now.repeated_s,
+        node_s=past.node_s + now.node_s,
+        trained_node_s=past.trained_node_s + now.trained_node_s,
+        repeated_tokens=past.repeated_tokens + now.repeated_tokens,
+        failed_slots=past.failed_slots + now.failed_slots,
+        skipped_steps=past.skipped_steps + now.skipped_steps,
+        account=_account_after(carried, now.account) if now.account else carried,
+        earlier_accounts=[_account_after(carried, each) for each in now.earlier_accounts],
+    )
+
+
+def _contributions(past: Summary, now: Summary) -> dict[int, dict[int, tuple[int, int]]]:
+    """The lost log may be the only one that has seen the last deltas of a queued island merged."""
+    found = deepcopy(past.contributions)
+    for island, fragments in now.contributions.items():
+        for fragment, (before, last) in fragments.items():
+            earlier = found.setdefault(island, {}).get(fragment, ())
+            found[island][fragment] = max([before, *(slot for slot in earlier if slot < last)]), last
+    return found
+
+
+def _carried_account(past: Summary, now: Summary) -> TokenCounts | None:
+    """Return the counts that the new log lacks. An island that has lost only its log continues its own account."""
+    if past.account is None:
+        return None
+    inherited = now.account.trained - now.totals.tokens - now.repeated_tokens if now.account else 0
+    if now.account and inherited > past.account.trained / 2 and now.account.merged >= past.account.merged:
+        return None
+    # The unmerged work was in the lost checkpoints.
+    return total([past.account, TokenCounts(lost={"purge": past.account.pending})])
+
+
+def _account_after(carried: TokenCounts | None, own: TokenCounts) -> TokenCounts:
+    return replace(total([carried, own]), sent=own.sent) if carried else own
+
+
+def _totals_after(before: Totals, own: Totals) -> Totals:
+    sums = {name: getattr(before, name) + getattr(own, name) for name in Totals.__struct_fields__}
+    return replace(Totals(**sums), step=own.step or before.step)  # an island has no step until it has joined
+
+
+def _sample_after(before: Totals, own: Sample) -> Sample:
+    tokens = None if own.tokens is None else before.tokens + own.tokens
+    return replace(own, t=before.t + own.t, tokens=tokens, bytes_sent=before.bytes_sent + own.bytes_sent)
+
+
+def _series(items: Sequence[T]) -> Series[T]:
+    series: Series[T] = Series()
+    for item in items:
+        series.add(item, 4 * POINTS)
+    return series
+
+
+def _timeline(past: Summary, now: Summary, offset_s: float) -> Timeline:
+    timeline = deepcopy(past.timeline)
+    timeline.add(outage_cause(past.state), past.totals.t, offset_s)
+    for begin, _, lost in deepcopy(now.timeline).buckets(now.totals.t):
+        for cause, seconds in lost.items():
+            timeline.add(cause, offset_s + begin, offset_s + begin + seconds)
+    return timeline
+
+
+# JOINED stored
+# The hub's own report and state, and its copies of the islands' reports with one file per island.
+
+
+class Received(msgspec.Struct):
+    """A report and its arrival, in epoch seconds on the hub's clock.
+
+    Attributes:
+        earlier: The last summaries of the logs that the island has lost, oldest first.
+    """
+
+    at: float
+    report: IslandReport
+    earlier: list[Summary] = []
+
+    def aged(self, now: float) -> IslandReport:
+        """Return the report as of ``now``, with the history of the earlier logs."""
+        summary = joined([*self.earlier, self.report.summary])
+        return replace(self.report, summary=summary, quiet_s=self.report.quiet_s + max(0.0, now - self.at))
+
+    def followed_by(self, at: float, report: IslandReport) -> "Received":
+        """Return the island's next report, which keeps this one if it is of another log."""
+        return Received(at, report, earlier_logs([*self.earlier, self.report.summary], report.summary.origin))
+
+
+def save_report(hub_folder: Path, island: int, received: Received) -> None:
+    """Raises OSError."""
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).island_report(island), [msgspec.json.encode(received)])
+
+
+def load_reports(hub_folder: Path) -> dict[int, Received]:
+    """Return the readable reports by island."""
+    found = {}
+    for island, path in HubPaths(hub_folder).island_reports().items():
+        try:
+            found[island] = msgspec.json.decode(path.read_bytes(), type=Received)
+        except (OSError, ValueError) as error:
+            logger.warning("ignoring %s: %s", path, error)
+    for summary in (received.report.summary for received in found.values()):
+        if summary.absent_publisher is None:
+            summary.absent_publisher = migrations.absent_publisher(summary.alerts.values())
+    return found
+
+
+def save_hub_report(hub_folder: Path, report: HubReport) -> None:
+    """Raises OSError."""
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).own_report, [msgspec.json.encode(report)])
+
+
+def load_hub_report(hub_folder: Path, now: float | None = None) -> HubReport | None:
+    """Return the report if there is a readable one. With ``now``, the age of its merge is brought up to date."""
+    report = _load(HubPaths(hub_folder).own_report, HubReport)
+    if report is not None and now is not None and report.merge_age_s is not None:
+        report.merge_age_s += max(0.0, now - report.at)
+    return report
+
+
+def save_hub_state(hub_folder: Path, state: HubState) -> None:
+    """Raises OSError."""
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).run_report, [msgspec.json.encode(state)])
+
+
+def load_hub_state(hub_folder: Path, now: float) -> HubState | None:
+    """Return the state as of ``now`` if there is a readable one."""
+    state = _load(HubPaths(hub_folder).run_report, HubState)
+    return state and replace(state, age_s=max(0.0, now - state.at))
+
+
+def _load(path: Path, kind: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, ValueError) as error:
+        logger.warning("ignoring %s: %s", path, error)
+        return None
+
+
+# JOINED folder
 
 PARALLEL_BYTES = 32 << 20
 PROCESSES = 4

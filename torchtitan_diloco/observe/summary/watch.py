@@ -10,7 +10,7 @@ from typing import Literal
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S
+from torchtitan_diloco.config.schema.monitoring import QUEUE_S, STARTUP_S
 from torchtitan_diloco.util.units import duration
 
 LEAST_S, INTERVALS = 540.0, 2.5

@@ -13,11 +13,23 @@ from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
-from torchtitan_diloco.observe.views.absence import WHY_AWAY, has_died, judge_island
 from torchtitan_diloco.observe.views.completion import has_ended
-from torchtitan_diloco.observe.views.held_out import lacks_final_validation
-from torchtitan_diloco.observe.views.losses import diverged_held_out, diverged_training, rising_held_out
-from torchtitan_diloco.observe.views.states import WARMUP_S, current, is_finished, running, state_of
+from torchtitan_diloco.observe.views.losses import (
+    diverged_held_out,
+    diverged_training,
+    lacks_final_validation,
+    rising_held_out,
+)
+from torchtitan_diloco.observe.views.states import (
+    WARMUP_S,
+    WHY_AWAY,
+    current,
+    has_died,
+    is_finished,
+    judge_island,
+    running,
+    state_of,
+)
 from torchtitan_diloco.observe.views.tokens import accounts_of, large_losses
 from torchtitan_diloco.store.events import ALL_REJECTED, MILESTONE_COMMAND, NO_DATA, NOT_JOINED
 from torchtitan_diloco.util.units import duration

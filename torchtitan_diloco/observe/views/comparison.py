@@ -5,33 +5,28 @@ from itertools import groupby
 from statistics import fmean
 
 from torchtitan_diloco.observe.summary.model import Fault, Run
-from torchtitan_diloco.observe.views.absence import faults_of
-from torchtitan_diloco.observe.views.clocks import hub_zero
-from torchtitan_diloco.observe.views.curves import Point, Progress
+from torchtitan_diloco.observe.views.completion import node_table
+from torchtitan_diloco.observe.views.curves import Point, Progress, hub_zero, spikes
 from torchtitan_diloco.observe.views.dashboard import RunCharts
-from torchtitan_diloco.observe.views.held_out import lacks_final_validation, source_table
-from torchtitan_diloco.observe.views.loss_spans import spikes
-from torchtitan_diloco.observe.views.node_hours import node_table
-from torchtitan_diloco.observe.views.page import (
-    Json,
-    Mark,
-    axis,
-    chart,
-    content,
-    line,
-    stems,
-    table,
-    time_axis,
-)
-from torchtitan_diloco.observe.views.states import state_of
+from torchtitan_diloco.observe.views.losses import lacks_final_validation, source_table
+from torchtitan_diloco.observe.views.states import faults_of, state_of
 from torchtitan_diloco.observe.views.status import run_status, warnings_of
 from torchtitan_diloco.observe.views.tables import (
     Column,
+    Json,
+    Mark,
     Row,
     Table,
+    axis,
+    chart,
+    content,
     count,
+    line,
     loss,
     percent,
+    stems,
+    table,
+    time_axis,
     to_csv,
 )
 from torchtitan_diloco.observe.views.tokens import accounts_of, run_account, token_fields

@@ -1,17 +1,141 @@
 """Loss curves of a whole run, against the tokens, time and traffic of all its islands."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
-from statistics import fmean
+from statistics import fmean, median, median_low
 from typing import NamedTuple
 
 import numpy as np
 
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.observe.summary.model import Run, Sample
-from torchtitan_diloco.observe.views.clocks import start_times
-from torchtitan_diloco.observe.views.loss_spans import Span, describe_held_out, joined, spans_of
+from torchtitan_diloco.observe.summary.model import Run, Sample, Summary
+from torchtitan_diloco.observe.views.tables import loss
+
+# JOINED loss_spans
+# Training losses for the charts. A point of a long curve is a mean over many steps, which would hide a spike.
+
+NOISE_FACTOR, LEAST_SHARE = 3, 0.05
+"""A spike exceeds its mean by this many times the curve's noise, and by this share of the mean."""
+
+
+class Peak(NamedTuple):
+    loss: float
+    step: int
+    island: int
+
+
+class Span(NamedTuple):
+    """Consecutive finite losses, of which the last was logged at ``t``. ``is_resumed`` means that a restart precedes them."""
+
+    t: float
+    first_step: int
+    last_step: int
+    total: float
+    losses: int
+    peak: Peak
+    is_resumed: bool = False
+
+    @property
+    def mean(self) -> float:
+        return self.total / self.losses
+
+    def describe(self) -> str:
+        """Return the lines that the pointer shows."""
+        if self.losses == 1:
+            return f"step {self.peak.step:,}<br>training loss {loss(self.mean)}"
+        return (
+            f"steps {self.first_step:,} to {self.last_step:,}<br>mean training loss {loss(self.mean)}<br>"
+            f"highest {loss(self.peak.loss)} at step {self.peak.step:,}"
+        )
+
+
+def spans_of(island: int, summary: Summary, start: float) -> Iterator[Span]:
+    """Yield the spans of an island whose first event is at time ``start``."""
+    starts = 1
+    peaks = summary.peaks_by_point()
+    for index, (before, after) in enumerate(pairwise(summary.curve()), 1):
+        total = after.loss_sum - before.loss_sum
+        if (losses := after.losses - before.losses) > 0:
+            # The reports that a hub has stored before 1.0 have no peaks.
+            highest, step = peaks.get(index, (total / losses, after.step))
+            first_step = min(before.step + 1, step)
+            peak = Peak(highest, step, island)
+            yield Span(start + after.t, first_step, after.step, total, losses, peak, after.starts > starts)
+            starts = after.starts
+
+
+def joined(spans: Sequence[Span]) -> Span:
+    """Return one span for several, which are in the order of time."""
+    return Span(
+        spans[-1].t,
+        min(span.first_step for span in spans),
+        max(span.last_step for span in spans),
+        sum(span.total for span in spans),
+        sum(span.losses for span in spans),
+        max(span.peak for span in spans),
+    )
+
+
+def spikes(spans: Sequence[Span], first_loss: float) -> list[int]:
+    """Return the indices of the spans whose peaks stand out from the noise, and from the descent from ``first_loss``."""
+    # The noise of short spans shows between them, and that of long ones within them.
+    between = median_low([abs(after.mean - before.mean) for before, after in pairwise(spans)] or [0.0])
+    within = median_low([span.peak.loss - span.mean for span in spans] or [0.0])
+    noise = between + within
+    found = []
+    for index, span in enumerate(spans):
+        level = max(span.mean, spans[index - 1].mean if index else first_loss)
+        if span.peak.loss - level > max(NOISE_FACTOR * noise, LEAST_SHARE * abs(level)):
+            found.append(index)
+    return found
+
+
+def describe_held_out(step: int, value: float | None) -> str:
+    return "" if value is None else f"step {step:,}<br>held-out loss {loss(value)}"
+
+
+# JOINED clocks
+# Put the islands on one time axis, although their sites' clocks may disagree.
+
+TOLERANCE_S = 2.0
+"""Smaller differences are attributed to latency."""
+
+
+def start_times(summaries: Mapping[int, Summary]) -> dict[int, float]:
+    """Return the time of each island's first event, in seconds since the earliest.
+
+    The participants of a slot finish it at about the same time. An island that shares no slot keeps its own clock.
+    """
+    starts: dict[int, float] = {}
+    slots: dict[int, float] = {}
+    pending = dict(summaries)
+    while pending:
+        island = max(pending, key=lambda i: not slots.keys().isdisjoint(pending[i].landmarks))
+        summary = pending.pop(island)
+        start = summary.origin or 0.0
+        skew = median([start + t - slots[n] for n, t in summary.landmarks.items() if n in slots] or [0.0])
+        starts[island] = start = start - skew if abs(skew) > TOLERANCE_S else start
+        slots = {n: start + t for n, t in summary.landmarks.items()} | slots
+    earliest = min(starts.values(), default=0.0)
+    return {island: start - earliest for island, start in starts.items()}
+
+
+def hub_zero(run: Run, starts: Mapping[int, float]) -> float:
+    """Return the beginning of the time axis in epoch seconds on the hub's clock, given the ``start_times``.
+
+    The ages of the reports place the present on the axis. A hub that stores no state is taken to share the islands' clock.
+    """
+    summaries = run.summaries()
+    if run.hub_state is None:
+        return min((one.origin or 0.0 for one in summaries.values()), default=0.0)
+    now = max(
+        (starts[i] + one.totals.t + run.islands[i].quiet_s for i, one in summaries.items()), default=0.0
+    )
+    return run.hub_state.at + run.hub_state.age_s - now
+
+
+# JOINED curves
 
 TRAINING_POINTS = 200
 

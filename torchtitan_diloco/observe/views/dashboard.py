@@ -7,14 +7,21 @@ from textwrap import wrap
 
 import numpy as np
 
-from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Summary, Totals
-from torchtitan_diloco.observe.summary.series import Series
-from torchtitan_diloco.observe.views.absence import faults_of
+from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Series, Summary, Totals
 from torchtitan_diloco.observe.views.alerts import alert_line
-from torchtitan_diloco.observe.views.clocks import hub_zero, start_times
-from torchtitan_diloco.observe.views.loss_spans import describe_held_out, spans_of, spikes
-from torchtitan_diloco.observe.views.node_hours import node_table
-from torchtitan_diloco.observe.views.page import (
+from torchtitan_diloco.observe.views.completion import node_table
+from torchtitan_diloco.observe.views.curves import describe_held_out, hub_zero, spans_of, spikes, start_times
+from torchtitan_diloco.observe.views.states import faults_of, state_of
+from torchtitan_diloco.observe.views.status import (
+    headline,
+    island_notes,
+    remarks,
+    run_status,
+    status_table,
+    timeline_of,
+    token_table,
+)
+from torchtitan_diloco.observe.views.tables import (
     BREAK,
     Json,
     Mark,
@@ -27,16 +34,6 @@ from torchtitan_diloco.observe.views.page import (
     stems,
     table,
     time_axis,
-)
-from torchtitan_diloco.observe.views.states import state_of
-from torchtitan_diloco.observe.views.status import (
-    headline,
-    island_notes,
-    remarks,
-    run_status,
-    status_table,
-    timeline_of,
-    token_table,
 )
 from torchtitan_diloco.util.units import duration
 

@@ -1,17 +1,22 @@
 """The current figures of each island."""
 
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from typing import Any
 
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from torchtitan_diloco.observe.figures import CAUSES
 from torchtitan_diloco.observe.summary.builder import outage_cause
-from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, IslandReport, Run
-from torchtitan_diloco.observe.summary.series import Timeline
-from torchtitan_diloco.observe.views import budget, held_out, tokens
-from torchtitan_diloco.observe.views.alerts import alerts_of, find_alerts
-from torchtitan_diloco.observe.views.completion import has_ended
-from torchtitan_diloco.observe.views.node_hours import node_fields
-from torchtitan_diloco.observe.views.shares import RecentMerges
+from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, STATES, IslandReport, Run, Timeline
+from torchtitan_diloco.observe.views import completion, losses, tokens
+from torchtitan_diloco.observe.views.alerts import KINDS, Alert, alerts_of, find_alerts
+from torchtitan_diloco.observe.views.completion import completion_of, has_ended, node_fields
 from torchtitan_diloco.observe.views.states import (
+    advancing,
     has_speed,
     job_ended_at,
     running,
@@ -20,9 +25,82 @@ from torchtitan_diloco.observe.views.states import (
     unmerged_s,
 )
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, filled, loss, percent
-from torchtitan_diloco.observe.views.verdict import verdict_of
+from torchtitan_diloco.observe.views.tokens import RecentMerges
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.units import duration
+
+# JOINED verdict
+# The first line of `status` and of the dashboard: what the run is doing, how far it is, and the time left.
+#
+# A run needs attention if and only if ``find_alerts`` returns an active alert. Nothing here judges it again.
+
+TRAINING = "training"
+WAITING = "waiting"
+FINISHED = "finished"
+NEEDS_ATTENTION = "needs attention"
+VERDICTS = (TRAINING, WAITING, FINISHED, NEEDS_ATTENTION)
+
+
+def verdict_of(run: Run, alerts: Sequence[Alert]) -> dict[str, Any]:
+    """Return the `verdict` of `status --json`, given the run's ``alerts``."""
+    share, progress, left_s = completion_of(run)
+    is_over = has_ended(run)
+    if kinds := list(dict.fromkeys(alert.kind for alert in alerts if alert.active)):
+        state = NEEDS_ATTENTION
+        reason = f"{kinds[0]} and {len(kinds) - 1} more" if len(kinds) > 2 else ", ".join(kinds)
+    else:
+        state, reason = (FINISHED, "") if is_over else _activity(run)
+    if is_over:
+        left_s = 0.0
+    elif progress and _has_unseen_islands(run) and not advancing(run):
+        progress = f"last seen at {progress}"  # other sites may have advanced the run since
+    parts = [
+        f"{state} ({reason})" if reason else state,
+        FINISHED if is_over and reason else "",
+        progress,
+        f"about {duration(max(1.0, round(left_s, 0)))} left" if left_s else "",
+    ]
+    return {
+        "state": state,
+        "reason": reason or None,
+        "progress": share,
+        "time_left_s": left_s,
+        "text": ", ".join(filter(None, parts)),
+    }
+
+
+def out_of_date(verdict: Row) -> dict[str, Any]:
+    """Return what replaces the last verdict while the run cannot be read."""
+    reason = "the run cannot be read"
+    text = f"{NEEDS_ATTENTION} ({reason})"
+    return {**verdict, "state": NEEDS_ATTENTION, "reason": reason, "time_left_s": None, "text": text}
+
+
+def _has_unseen_islands(run: Run) -> bool:
+    """Whether islands may be running at other sites. Only a hub hears from all sites."""
+    return run.hub is None and any(state_of(report) == "unknown" for report in run.islands.values())
+
+
+def _activity(run: Run) -> tuple[str, str]:
+    """Return the state of a run that has neither ended nor an alert, and the reason for it."""
+    states = {island: state_of(report) for island, report in run.islands.items()}
+    found = set(states.values())
+    if "training" in found:
+        return TRAINING, ""
+    if found & {"starting", "healing"}:
+        return WAITING, "starting" if "starting" in found else "loading the model"
+    if "waiting" in found:
+        return WAITING, "to sync" if advancing(run) else "to join"
+    unpaused = [island for island, one in run.summaries().items() if not one.is_chain_stopped]
+    for island in unpaused:
+        if states[island] in ("down", "silent") and run.islands[island].summary.deadline is None:
+            return WAITING, f"island {island} is {states[island]}"
+    if _has_unseen_islands(run):
+        return WAITING, "not running here"
+    return WAITING, "paused" if run.summaries() and not unpaused else "no island is running"
+
+
+# JOINED status
 
 COLUMNS = (
     Column("id", "island", count),
@@ -86,7 +164,7 @@ def run_status(run: Run) -> dict[str, Any]:
         "last_slot": hub.last_slot if (hub := run.current_hub_state()) else recent.last_slot,
         "tokens": sum(row["tokens"] or 0 for row in islands),
         **tokens.token_fields(tokens.run_account(run, accounts)),
-        **budget.budget_fields(run),
+        **completion.budget_fields(run),
         "islands": islands,
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],
         "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
@@ -171,7 +249,7 @@ def _notes(run: Run, recent: RecentMerges) -> list[str]:
             found.append(
                 f"island {island}'s deltas were late, so only {share:.0%} of its merged tokens are useful"
             )
-    return [*found, *held_out.different_samples(run), *budget.budget_warnings(run), *recent.warnings()]
+    return [*found, *losses.different_samples(run), *completion.budget_warnings(run), *recent.warnings()]
 
 
 def headline(status: Row, *, with_progress: bool = True) -> str:
@@ -195,7 +273,7 @@ def headline(status: Row, *, with_progress: bool = True) -> str:
         else "{tokens_trained:,} tokens trained, {tokens_merged:,} merged{beside}, {tokens_lost:,} lost".format_map(
             {**status, "beside": beside}
         ),
-        budget.progress_text(status) if with_progress else "",
+        completion.progress_text(status) if with_progress else "",
         "" if (step := status.get("rolled_back_to")) is None else f"last rolled back to step {step:,}",
         f"{skipped:,} bad steps skipped" if skipped else "",
         status.get("hub_version") and f"hub version {status['hub_version']}",
@@ -261,3 +339,101 @@ def status_table(status: Row) -> Table:
     rows = [_as_shown(row, row["id"] in gone) for row in status["islands"]]
     caption = f"Merges, weight and token share cover at most the last {RECENT} merges."
     return Table("Islands", [*COLUMNS, *filled([JOBS_LEFT], rows)], rows, caption)
+
+
+# JOINED prometheus
+# A run's status in Prometheus' text format.
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+PREFIX = "diloco_island_"
+METRICS = {
+    "up": ("up", "Whether the island is running"),
+    "step": ("step", "Latest logged step"),
+    "loss": ("loss", "Latest training loss"),
+    "held_out_loss": ("held_out_loss", "Latest held-out loss"),
+    "delta_norm": ("delta_norm", "L2 norm of the latest deltas"),
+    "rejected_deltas": ("rejected_deltas_total", "Deltas left out as outliers"),
+    "milestone_step": ("milestone_step", "Step of the latest milestone"),
+    "tokens": ("tokens", "Tokens trained"),
+    "steps_trained": ("trained_steps", "Inner steps made, with repeated ones and without skipped ones"),
+    "tokens_trained": ("trained_tokens", "Tokens of those steps"),
+    "tokens_merged": ("merged_tokens", "Trained tokens that have reached the model"),
+    "tokens_useful": ("useful_tokens", "Merged tokens, weighted by their staleness discount"),
+    "tokens_pending": ("pending_tokens", "Trained tokens that can still reach the model"),
+    "tokens_per_s": ("tokens_per_second", "Throughput in the latest logging interval"),
+    "mfu": ("mfu_ratio", "Model FLOPs utilization"),
+    "merge_share": ("merge_ratio", "Share of the recent merges that included the island"),
+    "merge_weight": ("merge_weight_ratio", "Mean weight in the recent merges"),
+    "token_share": ("merge_tokens_ratio", "Mean share of the tokens in the recent merges"),
+    "staleness": ("staleness_slots", "Slots since the island's latest merged update"),
+    "stall_share": ("stall_ratio", "Share of time blocked on exchanges"),
+    "checkpoint_age_s": ("checkpoint_age_seconds", "Age of the latest checkpoint"),
+    "walltime_left_s": ("walltime_left_seconds", "Time until the job ends"),
+    "quiet_s": ("quiet_seconds", "Age of the latest event"),
+    "bytes_sent": ("sent_bytes_total", "Payload sent"),
+    "bytes_received": ("received_bytes_total", "Payload received, including heals"),
+    "failed_slots": ("failed_slots_total", "Slots that failed or that the island missed"),
+    "restarts": ("restarts_total", "Restarts"),
+}
+"""Field of the status -> name and help text."""
+RUN_METRICS = {
+    "budget_tokens": ("budget_tokens", "The token budget"),
+    "budget_merged": ("merged_tokens", "Tokens merged towards the budget"),
+    "time_left_s": ("time_left_seconds", "Time until the budget is spent, at the present throughput"),
+}
+
+
+class RunCollector(Collector):
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    def collect(self) -> Iterator[Metric]:
+        labels = ["run", "island", "site"]
+        status = run_status(self._run)
+        for key, (name, text) in RUN_METRICS.items():
+            if status[key] is not None:
+                gauge = GaugeMetricFamily(f"diloco_run_{name}", text, labels=["run"])
+                gauge.add_metric([self._run.name], status[key])
+                yield gauge
+        verdict = GaugeMetricFamily("diloco_run_state", "1 for the current verdict", labels=["run", "state"])
+        for state in VERDICTS:
+            verdict.add_metric([self._run.name, state], state == status["verdict"]["state"])
+        yield verdict
+        islands = [
+            ([self._run.name, str(row["id"]), row["site"] or ""], row | {"up": row["state"] in ACTIVE})
+            for row in status["islands"]
+        ]
+        for key, (name, text) in METRICS.items():
+            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+            family = kind(PREFIX + name, text, labels=labels)
+            for values, row in islands:
+                if row[key] is not None:
+                    family.add_metric(values, row[key])
+            yield family
+        states = GaugeMetricFamily(f"{PREFIX}state", "1 for the current state", labels=[*labels, "state"])
+        lost = GaugeMetricFamily(f"{PREFIX}lost_seconds", "Time lost, by cause", labels=[*labels, "cause"])
+        tokens = GaugeMetricFamily(
+            f"{PREFIX}lost_tokens", "Trained tokens lost, by cause", labels=[*labels, "cause"]
+        )
+        for values, row in islands:
+            if (causes := row["tokens_lost_by_cause"]) is not None:
+                for cause, amount in (dict.fromkeys(CAUSES, 0) | causes).items():
+                    tokens.add_metric([*values, cause], amount)
+            for state in STATES:
+                states.add_metric([*values, state], state == row["state"])
+            for cause, seconds in (row["lost_s"] or {}).items():
+                lost.add_metric([*values, cause], seconds)
+        yield from (states, lost, tokens)
+        alerts = GaugeMetricFamily("diloco_run_alerts", "Active alerts", labels=["run", "kind", "island"])
+        raised = Counter(
+            (a["kind"], "" if a["island"] is None else str(a["island"])) for a in status["alerts"]
+        )
+        for which, count in ({(kind, ""): 0 for kind in KINDS} | raised).items():
+            alerts.add_metric([self._run.name, *which], count)
+        yield alerts
+
+
+def metrics_of(run: Run) -> bytes:
+    registry = CollectorRegistry()
+    registry.register(RunCollector(run))
+    return generate_latest(registry)

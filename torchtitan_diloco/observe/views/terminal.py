@@ -10,11 +10,18 @@ from rich.console import Console, Group
 from rich.text import Text
 
 from torchtitan_diloco.observe.views.alerts import alert_line
-from torchtitan_diloco.observe.views.held_out import island_table
-from torchtitan_diloco.observe.views.node_hours import node_table
-from torchtitan_diloco.observe.views.status import headline, island_notes, remarks, status_table, token_table
+from torchtitan_diloco.observe.views.completion import node_table
+from torchtitan_diloco.observe.views.losses import island_table
+from torchtitan_diloco.observe.views.status import (
+    FINISHED,
+    NEEDS_ATTENTION,
+    headline,
+    island_notes,
+    remarks,
+    status_table,
+    token_table,
+)
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, filled, loss, printable
-from torchtitan_diloco.observe.views.verdict import FINISHED, NEEDS_ATTENTION
 
 STYLES = {
     "training": "green",

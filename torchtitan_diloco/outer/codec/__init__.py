@@ -4,9 +4,9 @@
 residual. Each codec's module documents its layout. Buffers do not identify their codec; islands agree on it beforehand.
 """
 
+from torchtitan_diloco.outer.codec.blocks import noise_seed
 from torchtitan_diloco.outer.codec.codec import Codec, Plan
 from torchtitan_diloco.outer.codec.feedback import ErrorFeedback
-from torchtitan_diloco.outer.codec.noise import noise_seed
 from torchtitan_diloco.outer.codec.registry import make_codec, registered
 from torchtitan_diloco.outer.codec.sliced import SlicedPlan
 

@@ -13,9 +13,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 import torch
 
-from torchtitan_diloco.outer.kernels.flat_view import Values
-from torchtitan_diloco.outer.kernels.threads import spread
-from torchtitan_diloco.outer.kernels.tiles import PIECE, LazyTiles
+from torchtitan_diloco.outer.kernels.tiles import PIECE, LazyTiles, Values, spread
 
 CACHED_VALUES = PIECE
 """Chunk size on a CPU, in elements, for codecs that pass over a chunk many times."""

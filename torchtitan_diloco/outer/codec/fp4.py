@@ -14,12 +14,9 @@ from dataclasses import dataclass
 
 import torch
 
-from torchtitan_diloco.outer.codec.blocks import BlockCodec
+from torchtitan_diloco.outer.codec.blocks import BlockCodec, Nibbles, Noise, compiled
 from torchtitan_diloco.outer.codec.codec import Kernel, Wire
-from torchtitan_diloco.outer.codec.compiled import compiled
-from torchtitan_diloco.outer.codec.nibbles import Nibbles
-from torchtitan_diloco.outer.codec.noise import Noise
-from torchtitan_diloco.outer.kernels.constants import int32
+from torchtitan_diloco.outer.kernels.tiles import int32
 
 INFINITY_BITS = 0x7F800000
 LARGEST_POWER_BITS = 0x7F000000  # 2^127

@@ -13,12 +13,9 @@ from dataclasses import dataclass
 
 import torch
 
-from torchtitan_diloco.outer.codec.blocks import BlockCodec
+from torchtitan_diloco.outer.codec.blocks import BlockCodec, Nibbles, Noise, compiled
 from torchtitan_diloco.outer.codec.codec import Kernel, Wire
-from torchtitan_diloco.outer.codec.compiled import compiled
-from torchtitan_diloco.outer.codec.nibbles import Nibbles
-from torchtitan_diloco.outer.codec.noise import Noise
-from torchtitan_diloco.outer.kernels.constants import float32, int32
+from torchtitan_diloco.outer.kernels.tiles import float32, int32
 
 TINY = 2.0**-100
 """Below this, scales and products could be subnormal, and flushing subnormals is a per-process setting."""

@@ -7,10 +7,9 @@ from dataclasses import dataclass
 
 import torch
 
+from torchtitan_diloco.outer.codec.blocks import FusedSums, Noise
 from torchtitan_diloco.outer.codec.codec import Codec, Kernel, Wire
-from torchtitan_diloco.outer.codec.compiled import FusedSums
-from torchtitan_diloco.outer.codec.noise import Noise
-from torchtitan_diloco.outer.kernels.constants import float32, int32
+from torchtitan_diloco.outer.kernels.tiles import float32, int32
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,7 @@ from torchtitan_diloco.outer.codec.codec import Codec
 from torchtitan_diloco.outer.codec.fp4 import Fp4E3M0
 from torchtitan_diloco.outer.codec.integer import Int4, Int8
 from torchtitan_diloco.outer.codec.plain import BFloat16, Float32
-from torchtitan_diloco.outer.codec.topk import TopK
-from torchtitan_diloco.outer.codec.topk_2bit import TopK2Bit
+from torchtitan_diloco.outer.codec.topk import TopK, TopK2Bit
 from torchtitan_diloco.outer.registry import WIRE, WIRE_SETTINGS, Registry
 
 Rounding = Literal["nearest", "stochastic"]

@@ -8,8 +8,7 @@ import torch
 from torchtitan_diloco.outer.buffers import Edges, is_averaged
 from torchtitan_diloco.outer.codec.codec import Codec, Plan, check_flat
 from torchtitan_diloco.outer.codec.plain import Float32
-from torchtitan_diloco.outer.kernels.flat_view import Values
-from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles
+from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles, Values
 
 LOSSLESS = Float32()
 

@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
-from torchtitan_diloco.outer import model_outputs
-from torchtitan_diloco.outer.identity import CHAT_ENCODING, IDENTITY, changed, identity_in
+from torchtitan_diloco.outer import spec
 from torchtitan_diloco.outer.registry import Shape
-from torchtitan_diloco.outer.samples import first_sequence
+from torchtitan_diloco.outer.samples import assignment
+from torchtitan_diloco.outer.spec import CHAT_ENCODING, IDENTITY, changed, identity_in
 
 SYNC_EVERY = "semi_sync.sync_every"
 LR, MOMENTUM = "semi_sync.outer.lr", "semi_sync.outer.momentum"
@@ -131,23 +131,21 @@ def differing_values(
     models' identities count as settings, and the first sequences are listed if they are the same.
     """
     keys = {key for key in mine.keys() | theirs.keys() if mine.get(key) != theirs.get(key)}
-    keys -= {IDENTITY, first_sequence.SETTING}
+    keys -= {IDENTITY, assignment.SETTING}
     keys -= {*but} - {TOKENS}
     if mine.get(TOKENS) and theirs.get(TOKENS):
         keys.discard(TOKENS)
     if CHAT_ENCODING not in mine.keys() & theirs.keys():
         keys.discard(CHAT_ENCODING)
-    if first_sequence.is_same_data(mine.get(first_sequence.SETTING), theirs.get(first_sequence.SETTING)):
-        keys.add(first_sequence.SETTING)
-    if not model_outputs.is_other_function(
-        mine.get(model_outputs.SETTING), theirs.get(model_outputs.SETTING)
-    ):
-        keys.discard(model_outputs.SETTING)
+    if assignment.is_same_data(mine.get(assignment.SETTING), theirs.get(assignment.SETTING)):
+        keys.add(assignment.SETTING)
+    if not spec.is_other_function(mine.get(spec.SETTING), theirs.get(spec.SETTING)):
+        keys.discard(spec.SETTING)
     values = {key: (mine.get(key), theirs.get(key)) for key in keys}
     my_model = identity_in(mine)
     their_model = identity_in(theirs)
     for name in changed(my_model, their_model):
         if name not in but:
             values[name] = my_model[name], their_model[name]
-            values.pop(model_outputs.SETTING, None)  # this explains the other outputs
+            values.pop(spec.SETTING, None)  # this explains the other outputs
     return dict(sorted(values.items()))

@@ -1,11 +1,109 @@
 """Split long tensors into cache-sized tiles, so that a sequence of operations reads memory once."""
 
+import os
+import threading
+from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from functools import cache
+from itertools import accumulate
+from typing import Protocol, TypeVar
 
 import torch
 
-from torchtitan_diloco.outer.kernels.threads import spread
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.merge.cost import TILE_THREADS
+from torchtitan_diloco.util.runtime import in_background
+
+# JOINED threads
+# Spread tiles over the cores. Compiled kernels, torch and xxhash release the GIL, so Python threads suffice.
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+SMALL = 1 << 19
+"""Number of values below which starting threads costs more than it saves."""
+
+_STARTING = threading.Lock()
+
+
+def spread(function: Callable[[Item], Result], items: Sequence[Item], numel: int) -> list[Result]:
+    """Return ``function`` of each item, computed on as many threads as torch has. The items cover ``numel`` values.
+
+    Items start in order. After an error no further one starts, and the error is raised when the others have ended.
+    """
+    threads = min(torch.get_num_threads(), TILE_THREADS)
+    if threads == 1 or len(items) < 2 or numel < SMALL:
+        return [function(item) for item in items]
+    pending, results = deque(enumerate(items)), dict[int, Result]()
+
+    @torch.no_grad()
+    def work() -> None:
+        try:
+            while True:
+                try:
+                    i, item = pending.popleft()
+                except IndexError:
+                    return
+                results[i] = function(item)
+        finally:
+            pending.clear()
+
+    workers = [pool_of("tile", threads).submit(work) for _ in range(min(threads, len(items)))]
+    try:
+        wait(workers)
+    finally:  # after KeyboardInterrupt, the caller may reuse the buffers that the workers write
+        pending.clear()
+        wait(workers)
+    for worker in workers:
+        worker.result()
+    return [results[i] for i in range(len(items))]
+
+
+class Turns:
+    """Lets the threads of ``spread`` run one section in the order of their items. Every item must take its turn."""
+
+    def __init__(self) -> None:
+        self._next, self._changed = 0, threading.Condition()
+        self._is_cancelled = False
+
+    @contextmanager
+    def take(self, number: int) -> Iterator[None]:
+        with self._changed:
+            self._changed.wait_for(lambda: self._next == number or self._is_cancelled)
+        yield
+        with self._changed:
+            self._next += 1
+            self._changed.notify_all()
+
+    def cancel(self) -> None:
+        """Wait no longer, because an item has failed."""
+        with self._changed:
+            self._is_cancelled = True
+            self._changed.notify_all()
+
+
+def pool_of(name: str, threads: int) -> ThreadPoolExecutor:
+    """Return this process's pool of that name and size. In each of its threads, torch uses that thread alone."""
+    return _pool(os.getpid(), name, threads)  # threads do not survive a fork
+
+
+@cache
+def _pool(pid: int, name: str, threads: int) -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(threads, name, _use_one_thread, (torch.get_num_threads(),))
+
+
+def _use_one_thread(default: int) -> None:
+    """Limit torch to the calling thread. That also changes the default of new threads, which another thread restores."""
+    with _STARTING:
+        torch.get_num_threads()  # a thread's first call applies the default, and would undo the limit
+        torch.set_num_threads(1)
+        in_background(torch.set_num_threads, default, name="torch-threads").result()
+
+
+# JOINED tiles
 
 PIECE = 1 << 18
 """Elements per tile and thread: small enough for the cache, large enough to amortize call overhead.
@@ -67,3 +165,79 @@ def regrouped(jobs: Iterable[Job], numel: int) -> list[tuple[slice, list[Callabl
             tiles.append((here, [fill]))
     done = tiles[0][0].start if tiles else numel
     return [*((slice(start, min(start + PIECE, done)), []) for start in range(0, done, PIECE)), *tiles]
+
+
+# JOINED flat_view
+# Flat sequences that are read in tiles, so that derived values pass through memory once.
+
+
+class Values(Protocol):
+    """A sequence of ``numel`` stored or computed numbers.
+
+    Attributes:
+        spare: An optional ``[numel]`` buffer that the reader may overwrite, including with the values themselves.
+    """
+
+    @property
+    def numel(self) -> int: ...
+
+    @property
+    def spare(self) -> torch.Tensor | None: ...
+
+    def read(self, here: slice, out: torch.Tensor) -> None:
+        """Write the values at ``here`` to ``out``, of that length."""
+
+
+class Concatenated:
+    """A zero-copy concatenation of 1-D tensors of any dtype."""
+
+    spare: torch.Tensor | None = None
+
+    def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
+        self._tensors = tensors
+        self._starts = list(accumulate((t.numel() for t in tensors), initial=0))
+        self.numel = self._starts.pop()
+
+    def parts(self, here: slice) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Return the values at ``here`` as tensor views, with their ranges relative to the start of ``here``."""
+        i, done = bisect_right(self._starts, here.start) - 1, here.start
+        while done < here.stop:
+            start, tensor = self._starts[i], self._tensors[i]
+            stop = min(here.stop, start + tensor.numel())
+            yield slice(done - here.start, stop - here.start), tensor[done - start : stop - start]
+            i, done = i + 1, stop
+
+    def read(self, here: slice, out: torch.Tensor) -> None:
+        for place, values in self.parts(here):
+            if values.data_ptr() != out[place].data_ptr():
+                out[place].copy_(values)
+
+
+class Flat(Concatenated):
+    """A 1-D tensor that the reader may overwrite."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        super().__init__([tensor])
+        self.spare = tensor
+
+
+def whole(values: Values) -> torch.Tensor:
+    """Materialize the values in their spare buffer, or else in a new float32 tensor."""
+    out = buffer_pool.empty(values.numel) if values.spare is None else values.spare
+    for here in pieces(slice(0, values.numel)):
+        values.read(here, out[here])
+    return out
+
+
+# JOINED constants
+# Scalar tensors, which avoid the allocation that a Python number causes in every operation.
+
+
+def int32(value: int, device: torch.device) -> torch.Tensor:
+    """Return a 0-D tensor for int32 operands only; other dtypes would convert it on every call."""
+    return torch.tensor(value, dtype=torch.int32, device=device)
+
+
+def float32(value: float, device: torch.device) -> torch.Tensor:
+    """Return a 0-D tensor for float32 operands."""
+    return torch.tensor(value, dtype=torch.float32, device=device)

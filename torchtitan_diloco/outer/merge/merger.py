@@ -1,8 +1,10 @@
 """Merge a slot's payloads into one delta, either whole on each island or per slice on the slice's owner."""
 
 import math
+import struct
 from collections.abc import Collection, Mapping, Sequence
-from itertools import count, islice
+from dataclasses import dataclass
+from itertools import accumulate, count, cycle, islice, pairwise
 from typing import NamedTuple
 
 import torch
@@ -11,11 +13,90 @@ from torchtitan_diloco.outer.buffers import split_at
 from torchtitan_diloco.outer.codec import Codec, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.merge.consensus import ConsensusSums
-from torchtitan_diloco.outer.merge.linear import Destination, Sum, encode_sums
-from torchtitan_diloco.outer.merge.slices import cut
+from torchtitan_diloco.outer.merge.linear import ConsensusSums, Destination, Sum, encode_sums
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, mean, weights_of
-from torchtitan_diloco.outer.shares import Weight
+from torchtitan_diloco.outer.quorum import Weight
+from torchtitan_diloco.outer.sharded import read_bytes
+
+# JOINED slices
+# Split fragments into slices, and assign each slice to the island that merges it.
+#
+# Up to ``FEW`` islands exchange whole b-byte payloads, so each of M islands sends (M - 1) b. With more, each slice's owner
+# gathers, merges, re-encodes and broadcasts it, for 2 (M - 1) / M b. The split is fixed for a run, because a delta is encoded
+# before the participants are known.
+
+FEW = 4
+"""Most islands that exchange whole payloads, which takes one quantisation instead of two and few extra bytes."""
+
+
+def count_for(islands: int) -> int:
+    """Return the number of slices per fragment for ``islands`` initial members; 1 means unsliced."""
+    return islands if islands > FEW else 1
+
+
+def cut(numel: int, unit: int, count: int) -> tuple[tuple[int, int], ...]:
+    """``count`` ranges of nearly equal length that make up ``numel`` values, cut at multiples of ``unit``.
+
+    Some are empty where there are fewer units than slices.
+    """
+    units = -(-numel // unit)
+    edges = [min(numel, units * j // count * unit) for j in range(count + 1)]
+    return tuple(pairwise(edges))
+
+
+def owners(islands: Sequence[int], count: int) -> tuple[int, ...]:
+    """Return each slice's owner. Island j owns slice j if it is present.
+
+    Slices of absent islands are assigned round-robin. A membership change thus moves few slices, which matters because a
+    slice loses its residual when it moves.
+    """
+    spare = cycle(sorted(islands))
+    return tuple(j if j in islands else next(spare) for j in range(count))
+
+
+@dataclass(frozen=True, slots=True)
+class Division:
+    """The division of a payload among slice owners. ``owners`` and ``sizes`` give each slice's island and byte size."""
+
+    owners: tuple[int, ...]
+    sizes: tuple[int, ...]
+
+    def of(self, island: int) -> tuple[int, ...]:
+        """The slices that the island owns."""
+        return tuple(j for j, owner in enumerate(self.owners) if owner == island)
+
+    def nbytes(self, island: int) -> int:
+        return sum(self.sizes[j] for j in self.of(island))
+
+    def part(self, payload: torch.Tensor, island: int) -> torch.Tensor:
+        """Return the island's slices of a payload, concatenated (uint8, 1-D)."""
+        slices = torch.split(payload, list(self.sizes))
+        mine = [slices[j] for j in self.of(island)] or [payload[:0]]
+        return mine[0] if len(mine) == 1 else torch.cat(mine)
+
+    def join(self, parts: Mapping[int, torch.Tensor]) -> torch.Tensor:
+        """Reassemble a payload from each owner's ``part``."""
+        slices: dict[int, torch.Tensor] = {}
+        for island in set(self.owners):
+            mine = self.of(island)
+            ends = list(accumulate((self.sizes[j] for j in mine), initial=0))
+            slices |= {
+                j: parts[island][low:high] for j, (low, high) in zip(mine, pairwise(ends), strict=True)
+            }
+        payload = buffer_pool.empty(sum(self.sizes), torch.uint8)
+        return torch.cat([slices[j] for j in range(len(self.sizes))], out=payload)
+
+
+def group_tensors(sizes: Sequence[int], count: int) -> list[list[int]]:
+    """Divide consecutive tensors into ``count`` slices of similar size, by their midpoints. Some slices may be empty."""
+    groups: list[list[int]] = [[] for _ in range(count)]
+    total = sum(sizes)
+    for i, end in enumerate(accumulate(sizes)):
+        groups[(2 * end - sizes[i]) * count // (2 * total + 1)].append(i)
+    return groups
+
+
+# JOINED merger
 
 DELTA = "delta"
 
@@ -234,3 +315,54 @@ class Merger:
     def _name(self, fragment: int, j: int) -> str:
         part = self._plans[fragment].slices[j]
         return f"residual.{fragment}[{part.start}:{part.stop}]"
+
+
+# JOINED forwarding
+# An exact result: the islands' payloads and their weights, from which every island computes the mean itself.
+#
+# With a sparse codec, this is a compact form of the union of the islands' entries. Layout, for n contributions in the order of
+# their islands: n payloads, then n weights (little-endian float64).
+
+WEIGHT = struct.Struct("<d")
+
+
+class ForwardingMerger(Merger):
+    """A ``Merger`` that never encodes the mean. Fragments are not sliced, so peers exchange whole payloads."""
+
+    def __init__(
+        self, codec: Codec, weight: Weight, fragments: Sequence[Fragment], run_id: str, island: int
+    ) -> None:
+        super().__init__(codec, weight, fragments, 1, False, run_id, island)
+
+    def own(
+        self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
+    ) -> tuple[torch.Tensor, list[float]]:
+        ordered = sorted(contributions, key=lambda c: c.island)
+        weights = bytearray().join(map(WEIGHT.pack, weights_of(ordered, self._weight)))
+        parts = [*(c.payload for c in ordered), torch.frombuffer(weights, dtype=torch.uint8)]
+        result = buffer_pool.empty(sum(part.nbytes for part in parts), torch.uint8)
+        self._candidates[fragment] = (slot, {})
+        return torch.cat(parts, out=result), weights_of(contributions, self._weight)
+
+    def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
+        plan, weights = self._plans[fragment], self.weights_in(fragment, payload)
+        payloads = torch.split(payload, plan.nbytes)[: len(weights)]
+        delta = buffer_pool.empty(plan.numel, plan.dtype)
+        return Merged(delta, plan.sum_by_pieces(payloads, weights, delta))
+
+    def weights_in(self, fragment: int, result: torch.Tensor) -> list[float]:
+        """Raises ValueError if the result has an impossible size. An impossible weight becomes NaN, which fails the slot."""
+        start = result.nbytes - self._count(fragment, result.nbytes) * WEIGHT.size
+        weights = WEIGHT.iter_unpack(read_bytes(result, start, result.nbytes))
+        return [weight if 0 <= weight <= 1 else float("nan") for (weight,) in weights]
+
+    def segments_of_size(self, fragment: int, slot: int, result: bool, nbytes: int) -> list[Segment]:
+        plan, count = self._plans[fragment], self._count(fragment, nbytes) if result else 1
+        segments = self.segments(fragment, slot)
+        return [s._replace(offset=s.offset + i * plan.nbytes) for i in range(count) for s in segments]
+
+    def _count(self, fragment: int, nbytes: int) -> int:
+        each = self._plans[fragment].nbytes + WEIGHT.size
+        if nbytes < each or nbytes % each:
+            raise ValueError(f"a result of {nbytes} bytes does not consist of contributions of {each} bytes")
+        return nbytes // each

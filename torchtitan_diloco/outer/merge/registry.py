@@ -7,8 +7,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from torchtitan_diloco.outer.merge import rules
-from torchtitan_diloco.outer.merge.fast_iso_c import iso_c_fast
-from torchtitan_diloco.outer.merge.rules import MergeContext
+from torchtitan_diloco.outer.merge.rules import MergeContext, iso_c_fast
 from torchtitan_diloco.outer.registry import MERGE, SHIPPED, Registry
 
 RuleFunction = Callable[[Sequence[torch.Tensor], Sequence[float], MergeContext], torch.Tensor]

@@ -11,11 +11,13 @@ A *channel* is the delta or one of Adam's moments. A slice is a run of whole ten
 
 import math
 import struct
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -23,19 +25,56 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.codec import Codec, Plan, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles
-from torchtitan_diloco.outer.merge.consensus import ConsensusSums
+from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles, pool_of
 from torchtitan_diloco.outer.merge.cost import is_serial, memory_limit, working_bytes
-from torchtitan_diloco.outer.merge.linear import Destination, Sum, decode_sums, encode_sums, radial
-from torchtitan_diloco.outer.merge.merger import DELTA, Merger, Segment
-from torchtitan_diloco.outer.merge.parallel import run_in_order
+from torchtitan_diloco.outer.merge.linear import (
+    ConsensusSums,
+    Destination,
+    Sum,
+    decode_sums,
+    encode_sums,
+    radial,
+)
+from torchtitan_diloco.outer.merge.merger import DELTA, Merger, Segment, group_tensors
 from torchtitan_diloco.outer.merge.registry import MEAN, MergeRule, merge_tensor
 from torchtitan_diloco.outer.merge.rules import MergeContext, rda
-from torchtitan_diloco.outer.merge.slices import group_tensors
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, weights_of
-from torchtitan_diloco.outer.moments import EXP_AVG_SQ, MOMENTS, MomentSchedule
+from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes
-from torchtitan_diloco.outer.shares import Weight
+from torchtitan_diloco.outer.slots import EXP_AVG_SQ, MOMENTS, MomentSchedule
+
+# JOINED parallel
+# Merge several tensors at once, within a memory limit.
+#
+# Matrix products and sums round differently with the number of threads that share them. Each tensor therefore gets one thread,
+# and the result is the same on a machine's one core as on all of them.
+
+T = TypeVar("T")
+
+
+def run_in_order(jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> Iterator[T]:
+    """Run (bytes needed, function) pairs on as many threads as torch has, and yield the results in order.
+
+    The jobs whose results have not been consumed need at most ``memory`` together. A larger job runs alone.
+    """
+    threads = torch.get_num_threads()
+    if threads == 1:
+        yield from (job() for _, job in jobs)
+        return
+    pool = pool_of("merge", threads)
+    pending: deque[tuple[int, Future[T]]] = deque()
+    try:
+        for nbytes, job in jobs:
+            while pending and nbytes + sum(held for held, _ in pending) > memory:
+                yield pending.popleft()[1].result()
+            pending.append((nbytes, pool.submit(job)))
+        while pending:
+            yield pending.popleft()[1].result()
+    finally:  # after an error, the caller may reuse the buffers that the remaining jobs read
+        wait([future for _, future in pending if not future.cancel()])
+
+
+# JOINED tensor_merger
 
 HEADER = struct.Struct("<q5dB15x")
 """The slot, the slice's ``ConsensusSums`` and a bit for each chosen moment, padded to a cache line."""

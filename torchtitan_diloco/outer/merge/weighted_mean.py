@@ -8,9 +8,9 @@ import torch
 from torchtitan_diloco.outer.codec import Plan, SlicedPlan
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import LazyTiles, regrouped
-from torchtitan_diloco.outer.merge.consensus import ConsensusSums
-from torchtitan_diloco.outer.optim.adaptive import HeaviestDelta
-from torchtitan_diloco.outer.shares import Weight, weights
+from torchtitan_diloco.outer.merge.linear import ConsensusSums
+from torchtitan_diloco.outer.optim.schedule import HeaviestDelta
+from torchtitan_diloco.outer.quorum import Weight, weights
 
 
 @dataclass(frozen=True, slots=True)

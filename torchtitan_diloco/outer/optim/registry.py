@@ -7,8 +7,7 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from torchtitan_diloco.outer.optim.schedule import Schedule
-from torchtitan_diloco.outer.plugin_options import require_dataclass
-from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Registry, import_plugin
+from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Registry, import_plugin, require_dataclass
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -93,7 +92,7 @@ def register_outer_optimizer(
 
     The function updates ``weights`` and the tensors in the dictionary ``state``, all float32 on the CPU and of one shape.
     It may overwrite ``delta``, the merged pseudo-gradient. It must keep nothing else between calls, because the hub and
-    every island repeat each step, possibly on several threads. See ``outer.optim.reproducible``.
+    every island repeat each step, possibly on several threads. See ``outer.optim.plugin``.
 
     Args:
         options: A dataclass whose fields are the keys of ``[semi_sync.outer.options]``.

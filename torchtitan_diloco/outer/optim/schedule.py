@@ -1,10 +1,14 @@
 """Schedule of the outer learning rate."""
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from torchtitan_diloco.outer.registry import Shape
 from torchtitan_diloco.outer.slots import SlotClock
+
+# JOINED schedule
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,3 +30,53 @@ class Schedule:
         done = self.done(slot, spent)
         left = 1.0 - done if self.shape == "linear" else (1.0 + math.cos(math.pi * done)) / 2
         return round(self.least + (1.0 - self.least) * left, 9)
+
+
+# JOINED adaptive
+# The adaptive outer step (``semi_sync.outer.adaptive``), which follows the contributors of each slot.
+#
+# A weighted mean is no longer than its longest delta, so under a fixed outer step an added island lowers the noise but adds
+# no progress. Summing the deltas adds progress, but overshoots wherever the islands have made the same correction. The
+# adaptive step applies the mean at once, and lets the momentum add the rest of the sum over the following rounds.
+#
+# Only operations that IEEE 754 rounds correctly are used, because every island repeats the step and must get the same bits.
+
+SETTING = "semi_sync.outer.adaptive"
+FULL_SUM = 2.0
+"""Up to this effective number of islands, the deltas add up in full. Beyond it, the step grows with its square root."""
+FADE_SETTING = "semi_sync.outer.fade_ratio"
+FADE = 0.2
+"""That setting's default, and the only value before release 0.7.0."""
+
+
+class AdaptedStep(NamedTuple):
+    """A slot's settings of outer SGD. The merged delta is multiplied by ``scale`` first."""
+
+    lr: float
+    momentum: float
+    scale: float
+
+
+class HeaviestDelta(NamedTuple):
+    """The largest normalized weight in a slot, and the factor by which that delta was discounted for its staleness."""
+
+    weight: float
+    discount: float
+
+    @classmethod
+    def of(cls, weights: Sequence[float], discounts: Sequence[float] = ()) -> "HeaviestDelta":
+        """Take both sequences in the order of the participants. Without ``discounts``, no delta is stale."""
+        return cls(*max(zip(weights, discounts or [1.0] * len(weights), strict=True)))
+
+    def adapt(self, lr: float, momentum: float, done: float, fade_ratio: float = FADE) -> AdaptedStep:
+        """Return the slot's settings, given those of a lone island and the share of the run that is ``done``.
+
+        Over time, momentum mu multiplies a delta by 1 / (1 - mu). The slot's momentum multiplies it by the effective number
+        of islands as well. Up to ``FULL_SUM``, the heaviest island thus makes the progress that it would make alone.
+        Normalizing the weights has cancelled the heaviest delta's discount, which the scale restores.
+        The momentum falls to zero over the last ``fade_ratio`` of the run.
+        """
+        fade = min(1.0, (1 - done) / fade_ratio)
+        islands = 1 + (1 / self.weight - 1) * fade
+        lr *= math.sqrt(min(1.0, FULL_SUM / islands))
+        return AdaptedStep(lr, 1 - (1 - momentum * fade) / islands, self.discount)

@@ -11,12 +11,11 @@ from typing import Self
 
 import torch
 
+from torchtitan_diloco.outer.delta import StepNorms
 from torchtitan_diloco.outer.kernels.jit import ready
-from torchtitan_diloco.outer.norms import StepNorms
-from torchtitan_diloco.outer.optim.adaptive import FADE, SETTING, HeaviestDelta
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER, OuterSettings
-from torchtitan_diloco.outer.optim.schedule import Schedule
+from torchtitan_diloco.outer.optim.schedule import FADE, SETTING, HeaviestDelta, Schedule
 
 
 @lru_cache(maxsize=16)
@@ -34,7 +33,7 @@ class OuterSGD(OuterOptimizer):
     ``lr=1, momentum=0`` is local SGD: theta' is then the weighted mean of the islands' parameters.
 
     Attributes:
-        adaptive: Whether each slot sets the rate, the momentum and the scale (see ``outer.optim.adaptive``).
+        adaptive: Whether each slot sets the rate, the momentum and the scale (see ``outer.optim.schedule``).
         fade_ratio: The last share of the run, over which the adaptive step's momentum falls to zero.
         scale: Multiplies the delta before the step.
     """

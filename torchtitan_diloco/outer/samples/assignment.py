@@ -10,8 +10,12 @@ are too few, the shards of absent members, so it need not wait for its first slo
 If training overlaps with slots, shards are permanent and there is no reserve: see ``lasting_share``.
 """
 
+import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple, TypedDict
+
+# JOINED assignment
 
 RESERVE = 8
 
@@ -131,3 +135,81 @@ def lasting_share(island: int, holds: Holds, islands: int) -> Share:
     """Return the permanent streams of ``island``. Only the ``islands`` initial members have any."""
     shards = [(source, shard) for source, ranges in sorted(holds.items()) for shard in expand(ranges)]
     return Share(tuple(stream(source, k) for source, k in shards if k % islands == island), guest=False)
+
+
+# JOINED loader_series
+# Name the positions of loaders that cannot seek, so that the outer state carries them like those of shards.
+#
+# Such a position is the number of sequences that an island has drawn from one part of its loader's data. It is a stream
+# position (see ``data_assignment``), whose source is a *series*.
+
+UNCOUNTED = "uncounted"
+"""The layout of a series that begins at a loader's saved state, so that only that state leads back to it."""
+_NAME = re.compile(r"loader\.(\d+)\.(\d+)\.(\w+)/\d+")
+
+
+class Series(NamedTuple):
+    """The batches that one island has drawn since its loader last began.
+
+    Attributes:
+        number: Grows whenever the island begins another series. Its highest one is the current one.
+        layout: The settings that decide which batches the loader yields from its beginning, or ``UNCOUNTED``.
+    """
+
+    island: int
+    number: int
+    layout: str
+
+    def stream(self, part: int) -> str:
+        return stream(f"loader.{self.island}.{self.number}.{self.layout}", part)
+
+
+def series_of(name: str) -> Series | None:
+    """Return the series of a stream, or None if it belongs to a corpus."""
+    found = _NAME.fullmatch(name)
+    return Series(int(found[1]), int(found[2]), found[3]) if found else None
+
+
+def latest_series(positions: Mapping[str, int]) -> dict[int, Series]:
+    """Return the current series of each island that has one."""
+    every = {series for name in positions if (series := series_of(name))}
+    return {series.island: series for series in sorted(every)}
+
+
+def is_counted(positions: Mapping[str, int]) -> bool:
+    """Return whether a run has counted its batches from their beginning. Releases before 1.0 counted none."""
+    return any(series and series.layout != UNCOUNTED for series in map(series_of, positions))
+
+
+# JOINED first_sequence
+# The first sequence that an island drew from the user's own loader. It must differ between islands.
+
+SETTING = "data.first_sequence"
+RECORDED = "first_sequence"
+"""The key in a model record's settings that keeps the value for later jobs."""
+
+
+class FirstSequence(TypedDict):
+    island: int
+    digest: str
+    loader_ranks: int
+
+
+def is_same_data(one: FirstSequence | None, other: FirstSequence | None) -> bool:
+    """Return whether two different islands began with the same sequence."""
+    if not (one and other) or one["island"] == other["island"]:
+        return False
+    return one["digest"] == other["digest"] and one["loader_ranks"] == other["loader_ranks"]
+
+
+def describe_same_data(one: FirstSequence, other: FirstSequence) -> str:
+    remedy = (
+        "make the loader split its data by dp_rank and dp_world_size"
+        if one["loader_ranks"]
+        else "set data.loader_ranks on all islands"
+    )
+    first, second = sorted((one["island"], other["island"]))
+    return (
+        f"reading different data (islands {first} and {second} draw the same batches from the loader of job.base; "
+        f"{remedy}, see docs/guides/own-code.md#split-your-loaders-data)"
+    )

@@ -10,12 +10,12 @@ from enum import Enum, auto
 from typing import Any, Protocol
 
 from torchtitan_diloco.data.auditing.ledger import Ledger, ranges
-from torchtitan_diloco.data.reading.lease_walk import Spans
+from torchtitan_diloco.data.reading.walk import Spans
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.outer.history.rollback import Rollback
-from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.outer.samples.assignment import furthest, lasting_share, share_of
 from torchtitan_diloco.outer.state import OuterState
 

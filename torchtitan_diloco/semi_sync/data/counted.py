@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.samples.loader_series import UNCOUNTED, Series, latest_series
+from torchtitan_diloco.outer.samples.assignment import UNCOUNTED, Series, latest_series
 
 logger = logging.getLogger(__name__)
 

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from torchtitan_diloco.outer.receipts import Receipts
-from torchtitan_diloco.outer.samples.loader_series import is_counted
+from torchtitan_diloco.outer.outcome import Receipts
+from torchtitan_diloco.outer.samples.assignment import is_counted
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.data.assignment import DataAssignment, DataMove

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from torchtitan_diloco.exchange.gloo.handover import Handover
+from torchtitan_diloco.exchange.gloo.state_transfer import Handover
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import Any
 
-from torchtitan_diloco.data.reading.lease_walk import Spans
+from torchtitan_diloco.data.reading.walk import Spans
 from torchtitan_diloco.outer.samples.assignment import Holds
 from torchtitan_diloco.outer.samples.leases import FULL, Lease, LeaseName, Leases, Pool, Request, parse_name
 from torchtitan_diloco.outer.samples.places import END, Block, Layout, Region, parse_mask, periodic, shards_of

@@ -1,20 +1,183 @@
 """The data assignment of ``data.assignment = "elastic"``: apply the gateway's choice of leases on all ranks."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol, cast
 
-from torchtitan_diloco.data.reading.lease_walk import LeaseWalk, Spans
+from torchtitan_diloco.data.reading.streams import Source
+from torchtitan_diloco.data.reading.walk import LeaseWalk, Spans
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.budget import AgreedBudget
-from torchtitan_diloco.outer.samples.leases import parse_name
+from torchtitan_diloco.outer.samples.leases import FULL, Pool, parse_name
+from torchtitan_diloco.outer.samples.places import Block
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.data.assignment import HEALED, DataAssignment, DataMove, SampleFeed, Sharing
 from torchtitan_diloco.semi_sync.data.lease_holder import LeaseHolder
-from torchtitan_diloco.semi_sync.data.lease_term import LeaseTerm
-from torchtitan_diloco.semi_sync.data.share_watch import ShareWatch
+from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.tape import has_bounded_leases
+
+# JOINED lease_term
+# Choose the term of an island's leases, so that no text is repeated while other text is unread.
+#
+# A lease keeps its samples from the other islands until it expires, also while its island is queued or gone. They would
+# pass it and begin the next epoch. The term therefore shrinks with the time that is left of the epoch and of the budget.
+# Only the requests change, and every member computes the table from them.
+
+EPOCH_SHARE = 0.25
+"""The part of the rest of an epoch for which a lease may last."""
+EPOCHS = 4
+"""Later epochs of a source leave the term alone. Otherwise a tiny source would keep it short for the whole run."""
+WINDOW = 4
+"""Sync intervals over which the run's pace is averaged."""
+_TOKENS = "/tokens"  # the key of the merged tokens among those of the sources, which have no slash
+
+
+class LeaseTerm:
+    """Follows the run's pace from one header to the next. Terms and times are numbers of committed slots.
+
+    Only the gateway's training thread uses it.
+
+    Args:
+        longest: The term far from any end.
+        has_delays: Whether the run goes on while the island's delta is on its way.
+
+    Attributes:
+        pace: The samples of each source that the run commits per slot.
+    """
+
+    def __init__(self, fragments: int, longest: int, *, has_delays: bool) -> None:
+        self._fragments = fragments
+        self._longest = longest
+        self._has_delays = has_delays
+        self.pace: dict[str, float] = {}
+        self._turn = 0
+        self._counts: dict[str, int] = {}
+        self._sent: dict[int, int] = {}  # the turn of each fragment's last header in this job
+        self._cycles = [2.0 * fragments] * fragments  # the time between two headers of each fragment
+
+    @property
+    def shortest(self) -> int:
+        """The term that lasts until the island has learned of its next grant, which takes up to two headers."""
+        cycle = max(self._cycles) if self._has_delays else self._fragments / 2
+        return min(self._longest, round(2 * cycle) + self._fragments + 1)
+
+    def observe(self, outer: OuterState, fragment: int, pools: Mapping[str, Pool]) -> None:
+        """Update the estimates when a fragment's header is written."""
+        turn = outer.leases.turn if outer.leases else 0
+        counts = {source: pool.count_consumed() for source, pool in pools.items()}
+        counts[_TOKENS] = outer.merged_tokens
+        if turn < self._turn:  # a rollback or a fork
+            self._counts = {}
+        self.pace = {name: self._updated_pace(name, count, turn) for name, count in counts.items()}
+        self._counts = counts
+        self._turn = turn
+        if fragment in self._sent:
+            cycle = self._cycles[fragment]
+            gap = max(self._fragments, turn - self._sent[fragment])
+            # Limit the growth, because a gap may be an outage.
+            self._cycles[fragment] = max((cycle + gap) / 2, min(gap, 3 * cycle))
+        self._sent[fragment] = turn
+
+    def _updated_pace(self, name: str, count: int, turn: int) -> float:
+        if name not in self._counts:
+            return count / turn if turn else 0.0
+        slots = turn - self._turn
+        unexpected = count - self._counts[name] - self.pace[name] * slots
+        return max(0.0, self.pace[name] + unexpected / max(1, slots, min(turn, WINDOW * self._fragments)))
+
+    def choose(
+        self,
+        outer: OuterState,
+        pools: Mapping[str, Pool],
+        masks: Mapping[str, int],
+        expected: Mapping[str, float],
+    ) -> int:
+        """Return the term to ask for.
+
+        Args:
+            masks: The island's shards of each source.
+            expected: The pace if all known islands trained as fast as this one. Any of them may leave its queue.
+        """
+        terms = [float(self._longest)]
+        for source, pool in pools.items():
+            epoch, left = pool.rest_of_epoch(masks[source])
+            if epoch < EPOCHS and expected[source]:
+                terms.append(EPOCH_SHARE * left / max(self.pace[source], expected[source]))
+        budget = AgreedBudget.of(outer.amendments).tokens
+        if budget and self.pace[_TOKENS]:
+            terms.append((budget - outer.merged_tokens) / self.pace[_TOKENS] / FULL)
+        return max(self.shortest, int(min(terms)))
+
+    def state(self) -> dict[str, Any]:
+        return {"turn": self._turn, "counts": self._counts, "pace": self.pace, "cycles": list(self._cycles)}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._turn = int(state["turn"])
+        self._counts = dict(state["counts"])
+        self.pace = dict(state["pace"])
+        self._cycles = list(state["cycles"])
+
+
+# JOINED share_watch
+# Raise an alert before an island has read all that its site stores of a corpus, while other text is unread.
+
+ALERT = "share"
+EARLIEST = 0.5
+"""The part of a share that must be read before its pace is trusted."""
+BEHIND = 0.9
+"""The whole corpus has text to offer if it is read less than this many times as far as the share."""
+
+
+class ShareWatch:
+    """Extrapolates the use of each divided source to the end of the run. Only the gateway's training thread uses it.
+
+    Attributes:
+        begun: The run's progress at the island's first header, and the samples of each share that were read by then.
+            The pace since then includes the site's time in the queue, but not that before it joined.
+    """
+
+    def __init__(self, sources: Sequence[Source], paths: Mapping[str, str], trace: Trace) -> None:
+        # The part with the fewest samples per shard is the first to repeat.
+        self._sizes = {
+            source.name: len(source.present) * min(part.samples / part.shards for part in source.parts)
+            for source in sources
+            if source.parts
+        }
+        self._paths = paths
+        self._trace = trace
+        self._short: list[str] = []
+        self.begun: dict[str, tuple[float, int]] = {}
+
+    def observe(self, pools: Mapping[str, Pool], masks: Mapping[str, int], progress: float) -> None:
+        """Raise or clear the alert. ``progress`` is the finished part of the run, from 0 to 1."""
+        short = {}
+        for source, size in self._sizes.items():
+            pool = pools[source]
+            blocks = pool.consumed().blocks(Block(masks[source], 0))
+            read = sum(pool.layout.size(block) for block in blocks if block.mask)
+            since, before = self.begun.get(source, (progress, read))
+            if progress <= since:  # also after a rollback or a higher budget
+                self.begun[source] = progress, read
+                continue
+            used = read / size
+            at_end = used + (read - before) / size * (1 - progress) / (progress - since)
+            overall = pool.count_consumed() / pool.layout.samples
+            if used >= EARLIEST and at_end > 1 and overall < BEHIND * min(used, 1):
+                short[source] = (
+                    f"{used:.0%} of its share of {self._paths[source]} is read, and at this pace it needs "
+                    f"{at_end:.0%} of that share"
+                )
+        if list(short) != self._short:
+            self._short = list(short)
+            remedy = (
+                "; it would repeat text while other text is unread, so give it a larger share "
+                "(docs/guides/data.md#give-a-site-more)"
+            )
+            self._trace.alert(ALERT, "; ".join(short.values()) + remedy if short else "")
+
+
+# JOINED leased
 
 BARRIER_TERM = 4
 """Sync intervals for which leases last if slots wait for all members. An island that misses one loses its progress anyway."""

@@ -17,7 +17,7 @@ from msgspec import UNSET, Struct, UnsetType
 from torchtitan_diloco.observe.figures import CAUSES, Cause, TokenCounts
 from torchtitan_diloco.outer.history.lineage import MARK, has_ancestor, is_proven_ancestor
 from torchtitan_diloco.outer.history.rollback import since
-from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import IslandPaths

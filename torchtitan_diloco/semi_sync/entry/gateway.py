@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 import torch
 
 from torchtitan_diloco.exchange.transport import Joined
-from torchtitan_diloco.outer.history.origin import AWAITED, RANDOM, Origin
+from torchtitan_diloco.outer.history.lineage import AWAITED, RANDOM, Origin
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.entry.histories import Saved
 from torchtitan_diloco.semi_sync.loop_state import LoopState

@@ -16,21 +16,22 @@ from dataclasses import asdict
 from torchtitan_diloco.errors import Resumable, RunRepeated, UserError
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.island.data_path import gathered
+from torchtitan_diloco.semi_sync.counters import log_loaded_step, log_skipped_steps
 from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
-from torchtitan_diloco.semi_sync.entry.healing import CatchUp, StateChange
 from torchtitan_diloco.semi_sync.entry.histories import Saved
 from torchtitan_diloco.semi_sync.entry.plan import (
+    CatchUp,
     EntryPlan,
     IslandFacts,
     Rewind,
     RunFacts,
     Situation,
+    StateChange,
     plan_entry,
 )
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync
-from torchtitan_diloco.semi_sync.skipped_steps import log_loaded_step, log_skipped_steps
 
 logger = logging.getLogger(__name__)
 

@@ -12,10 +12,9 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.state import StateStorage
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
-from torchtitan_diloco.semi_sync.gateways import checksum
+from torchtitan_diloco.semi_sync.gateways import storage as checksum
 from torchtitan_diloco.semi_sync.gateways.compression import ShardedCompressor
-from torchtitan_diloco.semi_sync.gateways.parts import divide
-from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage
+from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage, divide
 
 
 def gateway_ranks(gateways: int | str, nodes: Sequence[str]) -> list[int]:

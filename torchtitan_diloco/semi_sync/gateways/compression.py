@@ -12,15 +12,14 @@ from torchtitan_diloco.outer.codec import noise_seed
 from torchtitan_diloco.outer.codec.feedback import decayed
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.kernels.flat_view import Flat, Values, whole
+from torchtitan_diloco.outer.kernels.tiles import Flat, Values, whole
 from torchtitan_diloco.outer.merge.merger import DELTA, Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, weights_of
+from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, copy_bytes, map_parts
-from torchtitan_diloco.outer.shares import Weight
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor, compile_kernels, has_island_residuals
-from torchtitan_diloco.semi_sync.gateways.parts import decode_part, encode_part
-from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage
+from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage, decode_part, encode_part
 
 
 class ShardedCompressor(Compressor):

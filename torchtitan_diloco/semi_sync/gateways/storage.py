@@ -1,24 +1,204 @@
 """Outer state and payloads as sharded tensors, with the outer step on the gateways."""
 
-from collections.abc import Mapping, Sequence
-from itertools import product
+import ctypes
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
+from itertools import accumulate, pairwise, product
 from pathlib import Path
 
+import numpy as np
 import torch
+import xxhash._xxhash  # type: ignore[import-not-found]
 
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.rank_pool import RankPool
+from torchtitan_diloco.outer.codec import Plan
+from torchtitan_diloco.outer.delta import StepNorms
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.merge.merger import Merger
+from torchtitan_diloco.outer.merge.merger import DELTA, Merger, Segment
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.norms import StepNorms
-from torchtitan_diloco.outer.offload import offload
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
 from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, map_parts
 from torchtitan_diloco.outer.state import FragmentState, OuterStepResult, StateStorage, step_into
-from torchtitan_diloco.semi_sync.gateways.checksum import ShardedChecksum
-from torchtitan_diloco.semi_sync.gateways.parts import at_tensor_edges, encoded_extents
+from torchtitan_diloco.outer.tensor_files import offload
+
+# JOINED checksum
+# Hash a sharded tensor by passing the hash state from gateway to gateway.
+#
+# Digests cover whole fragments and XXH3 is sequential. Passing the state sends 576 bytes per gateway instead of the values.
+# The xxhash package cannot serialize a state, so this module calls the C library inside it.
+
+STATE_BYTES = 1024  # at least sizeof(XXH3_state_t)
+ALIGNMENT = 64
+
+
+class _Hash128(ctypes.Structure):
+    _fields_ = (("low", ctypes.c_uint64), ("high", ctypes.c_uint64))
+
+
+@cache
+def library() -> ctypes.CDLL:
+    """Load the C library. Raises UserError if this build of xxhash hides its functions."""
+    try:
+        loaded = ctypes.CDLL(xxhash._xxhash.__file__)
+        loaded.XXH3_128bits_reset.argtypes = (ctypes.c_void_p,)
+        loaded.XXH3_128bits_digest.argtypes = (ctypes.c_void_p,)
+        loaded.XXH3_128bits_update.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
+        loaded.XXH3_128bits_digest.restype = _Hash128
+    except (OSError, AttributeError) as error:
+        raise UserError(
+            f"island.gateways: several gateways need the C interface of the xxhash package ({error}); run "
+            "`pip install --force-reinstall xxhash==4.1.0`, or set island.gateways = 1"
+        ) from error
+    return loaded
+
+
+class ShardedChecksum:
+    """Gives the results of ``outer.digest.Checksum`` for sharded float tensors.
+
+    One thread of rank 0 uses it. The gateways hash their parts one after another, in the order of the values.
+    """
+
+    def __init__(self) -> None:
+        self._state = bytes(STATE_BYTES)
+        self._hash = b""
+
+    def add(self, tensor: torch.Tensor) -> "ShardedChecksum":
+        assert isinstance(tensor, ShardedTensor)
+        calls = dict.fromkeys((extent.rank for extent in tensor.extents), (_update, tensor))
+        self._state, self._hash = tensor.ranks.run_in_turn(calls, self._state)[-1]
+        return self
+
+    def hex(self) -> str:
+        return self._hash.hex()
+
+    def digest(self) -> str:
+        return hashlib.sha256(self._hash).hexdigest()
+
+
+def _update(part: torch.Tensor, saved: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
+    """Continue a hash with ``part``. Return the new state for the next gateway, and for rank 0 also the hash so far.
+
+    A state is saved as its XOR with a fresh one. That cancels its pointer to a constant, which differs between processes.
+    """
+    memory = np.zeros(STATE_BYTES + ALIGNMENT, np.uint8)
+    padding = -memory.ctypes.data % ALIGNMENT
+    state = memory[padding : padding + STATE_BYTES]
+    library().XXH3_128bits_reset(state.ctypes.data)
+    fresh = state.copy()
+    state ^= np.frombuffer(saved, np.uint8)
+    library().XXH3_128bits_update(state.ctypes.data, part.data_ptr(), part.nbytes)
+    result = library().XXH3_128bits_digest(state.ctypes.data)
+    value = (result.high << 64) | result.low
+    saved = (state ^ fresh).tobytes()
+    return saved, (saved, value.to_bytes(16, "big"))
+
+
+# JOINED parts
+# Divide fragments among gateways, and encode and decode one gateway's part.
+#
+# Parts end at the codecs' block boundaries. The gateways' encodings are therefore byte ranges of the payload that a single
+# gateway would send, and other islands cannot tell the difference.
+
+
+def divide(merger: Merger, fragment: int, gateways: Sequence[int]) -> tuple[Extent, ...]:
+    """Return nearly equal ranges of a fragment's values. A fragment of few blocks leaves some gateways without one."""
+    segments = [segment for segment in merger.segments(fragment, 0) if segment.channel == DELTA]
+    numel = segments[-1].stop
+    cuts = []
+    for number in range(len(gateways)):
+        ideal = numel * number // len(gateways)
+        # The codec's blocks count from the start of a segment, not of the fragment.
+        start = max(segment.start for segment in segments if segment.start <= ideal)
+        cuts.append(ideal - (ideal - start) % merger.unit)
+    ranges = zip(gateways, pairwise([*cuts, numel]), strict=True)
+    return tuple(Extent(rank, start, stop) for rank, (start, stop) in ranges if start < stop)
+
+
+def at_tensor_edges(parts: Sequence[Extent], edges: Sequence[int]) -> tuple[Extent, ...]:
+    """Move each cut between two parts to the nearest of ``edges``, which include both ends. Drop the empty parts."""
+    cuts = [min(edges, key=lambda edge: abs(edge - part.start)) for part in parts]
+    ranges = zip(parts, pairwise([*cuts, parts[-1].stop]), strict=True)
+    return tuple(Extent(part.rank, start, stop) for part, (start, stop) in ranges if start < stop)
+
+
+def encoded_extents(segments: Sequence[Segment], parts: Sequence[Extent], nbytes: int) -> list[Extent]:
+    """Assign the bytes of an encoding to the gateways. Headers between the segments go to the end of the first part."""
+    extents = []
+    headers = []
+    end = 0
+    for segment in segments:
+        # An encoding has sections, such as scales and values, and a part has one range in each of them.
+        sections = segment.codec.sections
+        *bases, stop = accumulate(sections(segment.stop - segment.start), initial=segment.offset)
+        headers.append(Extent(parts[0].rank, end, segment.offset))
+        end = stop
+        for part in parts:
+            if common := _common(segment, part):
+                lows = sections(common.start - segment.start)
+                highs = sections(common.stop - segment.start)
+                extents += [
+                    Extent(part.rank, b + lo, b + hi) for b, lo, hi in zip(bases, lows, highs, strict=True)
+                ]
+    trailer = Extent(parts[0].rank, end, nbytes)
+    return [e for e in (*extents, *headers, trailer) if e.start < e.stop]
+
+
+def encode_part(
+    segments: Sequence[Segment],
+    part: Extent,
+    values: Mapping[str, torch.Tensor],
+    payload: torch.Tensor,
+    seed: int | None,
+    keep_error: bool,
+) -> None:
+    """Encode a part of each channel. With ``keep_error``, the delta is overwritten with its encoding error."""
+    for channel, plan, here, encoded in _plans(segments, part):
+        source = values[channel][here]
+        error = source if keep_error and channel == DELTA else None
+        plan.encode(source, payload[encoded], seed, error, first=part.start + here.start)
+
+
+def decode_part(
+    segments: Sequence[Segment],
+    part: Extent,
+    values: Mapping[str, torch.Tensor],
+    payloads: Sequence[torch.Tensor],
+    weights: Sequence[float] | None,
+) -> None:
+    """Decode a part of one payload into ``values`` or, with ``weights``, of the weighted sum of several.
+
+    These may also come one after the other in a single payload (see ``ForwardingMerger``).
+    """
+    if weights and len(payloads) < len(weights):
+        nbytes = sum(s.codec.nbytes(len(_common(s, part))) for s in segments)
+        payloads = payloads[0].split(nbytes)[: len(weights)]
+    for channel, plan, here, encoded in _plans(segments, part):
+        if weights is None:
+            plan.decode(payloads[0][encoded], values[channel][here])
+        else:
+            plan.weighted_sum([payload[encoded] for payload in payloads], weights, values[channel][here])
+
+
+def _plans(segments: Sequence[Segment], part: Extent) -> Iterator[tuple[str, Plan, slice, slice]]:
+    """Yield each segment's channel and plan, and its ranges in the part's values and in the part's bytes."""
+    at = 0
+    for segment in segments:
+        if common := _common(segment, part):
+            plan = segment.codec.prepare(len(common))
+            here = slice(common.start - part.start, common.stop - part.start)
+            yield segment.channel, plan, here, slice(at, at + plan.nbytes)
+            at += plan.nbytes
+
+
+def _common(segment: Segment, part: Extent) -> range:
+    return range(max(segment.start, part.start), min(segment.stop, part.stop))
+
+
+# JOINED storage
 
 
 class ShardedStorage(StateStorage):

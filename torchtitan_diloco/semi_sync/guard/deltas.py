@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 import msgspec
 import torch
 
-from torchtitan_diloco.config.schema.guard import GuardConfig
+from torchtitan_diloco.config.schema.semi_sync import GuardConfig
 from torchtitan_diloco.errors import Rejected
 from torchtitan_diloco.outer.buffers import Edges
-from torchtitan_diloco.outer.norms import square_norm_of_delta
+from torchtitan_diloco.outer.delta import square_norm_of_delta
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.outliers import MIN_HISTORY, DeltaReport, describe_outliers
 from torchtitan_diloco.outer.sharded import map_ranges

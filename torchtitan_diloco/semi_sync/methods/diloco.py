@@ -7,17 +7,19 @@ from collections.abc import Callable
 
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.delta import PseudoGradient
-from torchtitan_diloco.outer.kernels.flat_view import whole
+from torchtitan_diloco.outer.kernels.tiles import whole
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
+from torchtitan_diloco.semi_sync.counters import log_skipped_steps
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
-from torchtitan_diloco.semi_sync.pace import PaceKeeper
 from torchtitan_diloco.semi_sync.pending import PendingSync
-from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
-from torchtitan_diloco.semi_sync.streaming_loop import StreamingLoop
+from torchtitan_diloco.semi_sync.streaming_loop import PaceKeeper, StreamingLoop
 from torchtitan_diloco.util.runtime import time
+
+# JOINED diloco
 
 
 @register_semi_sync("diloco")
@@ -225,3 +227,15 @@ class DiLoCo(OuterLoop):
             self.mark_checkpoint_outdated()
         loop.snapshots.store(loop.flights)
         loop.count_lost("overwrite", [flight.fragment for flight in loop.flights])
+
+
+# JOINED local_sgd
+# Local SGD: DiLoCo with outer lr 1 and no momentum, so that the anchor is the mean of the parameters.
+
+
+@register_semi_sync("local_sgd")
+class LocalSGD(DiLoCo):
+    """The anchor becomes the weighted mean of the islands' parameters (``semi_sync.outer`` is not used)."""
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup, OuterSGD(lr=1.0))

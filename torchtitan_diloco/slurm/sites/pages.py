@@ -4,9 +4,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from torchtitan_diloco.slurm.sites.install import CUDA_12_INDEX, IMAGE, install_command
-from torchtitan_diloco.slurm.sites.profiles import SHIPPED, Profile, load_site
-from torchtitan_diloco.slurm.sites.schema import Folder, Queue, Site
+from torchtitan_diloco.slurm.sites.profiles import SHIPPED, Folder, Profile, Queue, Site, load_site
+from torchtitan_diloco.slurm.sites.requirements import CUDA_12_INDEX, IMAGE, install_command
 
 FOLDER = Path(__file__).parents[3] / "docs" / "sites"
 REACH = {

@@ -1,5 +1,6 @@
 """Check a run's transport against the network restrictions of its sites."""
 
+import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -9,7 +10,9 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import Finding
-from torchtitan_diloco.slurm.sites.profiles import Profile, load_site, site_names
+from torchtitan_diloco.slurm.sites.profiles import Profile, Site, load_site, site_names
+
+# JOINED requirements
 
 
 def sites_of(config: RunConfig, near: Path | None = None) -> dict[int, Profile]:
@@ -86,3 +89,32 @@ def transport_errors(config: RunConfig, site: Profile, near: Path) -> list[Findi
 
 def _named(islands: Mapping[int, str]) -> str:
     return " and ".join(f"{site} (island {i})" for i, site in islands.items())
+
+
+# JOINED install
+# The build of PyTorch that a site's GPUs need, and the command that installs it.
+
+ROCM_INDEX = "https://download.pytorch.org/whl/rocm7.2"
+CUDA_12_INDEX = "https://download.pytorch.org/whl/cu126"
+IMAGE = "torchtitan-diloco.sif"
+
+
+def torch_index(site: Site) -> str:
+    """Return PyTorch's index for the site, or "" for the default build, which is for CUDA 13."""
+    if site.accelerator == "rocm":
+        return ROCM_INDEX
+    return CUDA_12_INDEX if site.driver_cuda.partition(".")[0] == "12" else ""
+
+
+def install_command(site: Site) -> str:
+    """Return the shell command that builds the site's environment in a checkout."""
+    build = "bash scripts/build_env.sh"
+    if index := torch_index(site):
+        build = f"TORCH_INDEX_URL={index} {build}"
+    if site.network == "closed":
+        return f"{build} wheels wheels"
+    if site.base_image:
+        steps = [f"{build} image {IMAGE} {shlex.quote(site.base_image)}"]
+    else:
+        steps = ["python3 -m venv .venv", "source .venv/bin/activate", f"{build} here"]
+    return " && ".join([*site.build_setup, *steps])

@@ -1,7 +1,12 @@
 """The facts that event logs and stored reports before 1.0 have only in their sentences."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from torchtitan_diloco.outer.history.rollback import standing
+
+# JOINED records
 
 _ABSENT_PUBLISHER = re.compile(r"island (\d+), which runs milestones\.command, was not in the run")
 
@@ -24,3 +29,43 @@ def is_planned(reason: str) -> bool:
 def absent_publisher(alerts: Iterable[str]) -> int | None:
     """Return the ``absent_publisher`` of an `alert` event, or of a report with these alerts."""
     return next((int(found[1]) for found in map(_ABSENT_PUBLISHER.match, alerts) if found), None)
+
+
+# JOINED marks
+# The marks that islands before 0.8.0 left at a Lighthouse, which holds them for as long as it runs.
+
+
+def from_numbers(
+    numbers: Callable[[str], dict[int, int]], run_id: str, generation: int, now: float
+) -> list[dict[str, Any]]:
+    """Return the fields of today's marks. The old ones have no times or tokens, so slots stand in for the tokens.
+
+    Args:
+        numbers: Returns each island's latest number under a name. That of the run holds the progress.
+    """
+    marks: list[dict[str, Any]] = [
+        {"island": island, "standing": progress} for island, progress in numbers(run_id).items()
+    ]
+    most = standing(generation + 1, 0) - 1  # so that no history of this generation outranks the end
+    for island, length in numbers(f"{run_id}/end/{generation}").items():
+        marks.append({"island": island, "standing": most, "length": length, "ended": now})
+    return marks
+
+
+# JOINED slot_record
+# A slot's record in a hub's journal, manifest and result log. Before 1.0, only its sentence told why the slot failed.
+
+_FAILURES = {
+    "no island has made a step since it last applied the fragment": "idle",
+    "no delta is finite": "no_finite_delta",
+    "the outer step is not finite": "outer_step_not_finite",
+}
+_OUTLIER = re.compile(r"the delta of island (\d+) is an outlier: ([^;]*)")
+
+
+def migrate_slot_record(stored: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a record with today's fields. One journal can hold the lines of several releases."""
+    if "outliers" in stored:
+        return stored
+    reason = dict(stored).get("reason", "")
+    return {**stored, "failure": _FAILURES.get(reason), "outliers": dict(_OUTLIER.findall(reason))}

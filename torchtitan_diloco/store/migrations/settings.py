@@ -6,12 +6,146 @@ would reject it.
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
+from functools import cache
 from math import prod
+from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.store.migrations.defaults import edition_1
-from torchtitan_diloco.store.migrations.model_record import first_sequence_of
+from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS
+
+# JOINED model_record
+# The settings in a model record of format 1.
+
+_FIRST_SEQUENCE = re.compile(r"island (\d+) begins with the sequence (\w+) at data\.loader_ranks = (\d+)")
+
+
+def migrate_record_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    settings = dict(stored)
+    if sentence := settings.get("first_sequence"):
+        settings["first_sequence"] = first_sequence_of(sentence)
+    return settings
+
+
+def first_sequence_of(sentence: str) -> dict[str, Any] | None:
+    """Return the ``FirstSequence`` that a sentence describes, if it describes one."""
+    found = _FIRST_SEQUENCE.fullmatch(sentence)
+    return {"island": int(found[1]), "digest": found[2], "loader_ranks": int(found[3])} if found else None
+
+
+# JOINED defaults
+# The defaults of the runs that began before 1.0, which did not store theirs.
+
+RECORDED = "defaults"
+"""The key of a run's defaults in the settings of a model record."""
+
+_BY_EDITION = (
+    "data.assignment",
+    "data.held_out",
+    "semi_sync.apply",
+    "semi_sync.codec.wire",
+    "semi_sync.decoupled.max_staleness",
+    "semi_sync.found",
+    "semi_sync.keep_pace",
+    "semi_sync.outer.adaptive",
+    "semi_sync.outer.fade_ratio",
+    "semi_sync.outer.lr",
+    "semi_sync.outer.momentum",
+)
+"""The keys whose defaults depended on the edition. The value that a run has recorded stands in for its default."""
+
+_HAS_UNKNOWN_EDITION = "has_unknown_edition"
+"""Marks the defaults from a hub that has no milestone yet. Its state does not name the run's edition."""
+
+Settings = Mapping[str, Any]
+
+
+@cache
+def edition_1() -> dict[str, Any]:
+    """Return the defaults of 0.9.0 without an edition, by dotted key. The file never changes."""
+    return dict(json.loads(Path(__file__).with_name("edition_1.json").read_bytes()))
+
+
+def edition_1_for(*, is_adaptive: bool) -> dict[str, Any]:
+    """Like `edition_1`, for a file that may have turned the adaptive outer step on."""
+    adaptive = {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.3}
+    return edition_1() | (adaptive if is_adaptive else {})
+
+
+def resolved_choices(recorded: Settings) -> dict[str, Any]:
+    """Return the keys that were once "auto" or fixed, as a run with these recorded settings had them.
+
+    A record that lacks one of them is older than the choice.
+    """
+    flat = _dotted(recorded)
+    has_blocks = flat.get("data.held_out_from") == "blocks" or flat.get("data.held_out") == 0
+    encoding = flat.get("training.chat_encoding", "torchtitan")
+    is_installed = flat.get("model.flavor_version") == "installed"
+    return {
+        "data.held_out_from": "blocks" if has_blocks else "end",
+        "training.chat_encoding": "torchtitan" if encoding == "torchtitan" else "transformers",
+        "model.flavor_version": "installed" if is_installed else "0.3",
+        "model.hf_behavior": flat.get("model.hf_behavior", "0.9"),
+    }
+
+
+def defaults_of(
+    recorded: Settings, compared: Settings, *, outer: Settings | None = None, has_hub: bool = False
+) -> dict[str, Any]:
+    """Return the defaults that a run of any release began with.
+
+    Args:
+        recorded: The settings in its model record; empty without one.
+        compared: The settings in its hub's state, by dotted key; empty at an island.
+        outer: The ``outer.json`` of an island's checkpoint.
+        has_hub: Whether a hub holds the model. ``compared`` implies that.
+    """
+    if RECORDED in recorded:
+        return dict(recorded[RECORDED])
+    stored = _dotted(recorded) | dict(compared)
+    values = edition_1() | resolved_choices(stored)
+    values |= {key: stored[key] for key in _BY_EDITION if key in stored}
+    if stored.get("job.edition") == 2:
+        values = _of_edition_2(values, has_hub=has_hub or bool(compared))
+    elif compared and not recorded:
+        values[_HAS_UNKNOWN_EDITION] = True
+    is_gossip = stored.get("semi_sync.method") == "gossip" or "gossip" in (outer or {})
+    if is_gossip or not _averages_buffers(compared, outer or {}):
+        values["island.buffers"] = "outer_step"
+    return values
+
+
+def with_edition_of_file(defaults: Settings, edition: int | None) -> dict[str, Any]:
+    """Complete a run's defaults with the ``edition`` that its file names, if what the run has stored does not tell it."""
+    values = dict(defaults)
+    is_unknown = values.pop(_HAS_UNKNOWN_EDITION, False)
+    if is_unknown and edition == 2:
+        values = _of_edition_2(values, has_hub=True)
+    return values
+
+
+def _of_edition_2(values: Settings, *, has_hub: bool) -> dict[str, Any]:
+    """Correct the defaults that islands do not compare. Those of [validation] followed from the file, as they still do."""
+    others = {key: value for key, value in values.items() if not key.startswith("validation.")}
+    return others | {"checkpoint.keep_latest_k": 2 if has_hub else 3, "data.sources.bos": "auto"}
+
+
+def _averages_buffers(compared: Settings, outer: Settings) -> bool:
+    """An island that has yet to commit a slot is not bound to the rule before 0.9.0."""
+    if compared:
+        return AVERAGED_BUFFERS in compared
+    has_committed = any(fragment["version"] for fragment in outer.get("outer", {}).get("fragments", ()))
+    return "averaged_buffers" in outer.get("own", ()) or not has_committed
+
+
+def _dotted(tables: Settings, prefix: str = "") -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for name, value in tables.items():
+        found |= _dotted(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
+    return found
+
+
+# JOINED settings
 
 _OMITTED = {
     "model": "dim n_heads n_kv_heads head_dim ffn_dim rope_theta rope_scaling norm_eps max_seq_len tie_embeddings "
@@ -89,3 +223,77 @@ def _entry(key: str, value: Any) -> dict[str, Any]:
     if key == _BUFFERS and (found := re.fullmatch(r"(\d+) with the digest (\w+)", value)):
         return {"model.averaged_buffers": {"count": int(found[1]), "digest": found[2]}}
     return {_RENAMED.get(key, key): value}
+
+
+# JOINED sweep_runs
+# The settings of a sweep's runs before 1.0, whose digest named them.
+
+_SOURCES = "data.sources"
+_ADAPTIVE = ("semi_sync.outer.lr", "semi_sync.outer.momentum")
+"""Without an edition, these were the only defaults that followed from other settings."""
+_SYNC_EVERY = "semi_sync.sync_every"
+_TIMEOUTS = (
+    "transport.exchange_timeout_s",
+    "lighthouse.heartbeat_timeout_s",
+    "lighthouse.patience_s",
+    "hub.heartbeat_timeout_s",
+)
+"""In edition 2, gossip and sync had the schema's values for these."""
+
+
+def edition_2(*, is_adaptive: bool, is_gossip: bool, keeps_pace: bool) -> dict[str, Any]:
+    """Return the defaults of edition 2 that are not today's. ``keeps_pace`` is the default with a token budget."""
+    values = {_SYNC_EVERY: 100, "island.rewarm_steps": None, "semi_sync.keep_pace": keeps_pace}
+    fixed_step = {} if is_adaptive else {"semi_sync.outer.lr": 0.7, "semi_sync.outer.momentum": 0.9}
+    return values | fixed_step | ({"island.buffers": "outer_step"} if is_gossip else {})
+
+
+def settings_before_1_0(
+    settings: Mapping[str, str],
+    sources: Sequence[Mapping[str, str]],
+    defaulted: Collection[str],
+    edition: int,
+    sync_every: int,
+) -> dict[str, str]:
+    """Convert the settings that are hashed today. All values are TOML text.
+
+    Args:
+        sources: The fields of each [[data.sources]] table that differ from their defaults, and ``bos``.
+        defaulted: The keys whose values are this package's defaults.
+    """
+    dropped = set(defaulted) - set(_ADAPTIVE) if edition == 1 else set()
+    dropped |= {"island.buffers"}.intersection(defaulted)
+    if settings.get("semi_sync.method") in ('"gossip"', '"sync"'):
+        dropped |= set(_TIMEOUTS).intersection(defaulted)
+    found = {key: text for key, text in settings.items() if key not in dropped}
+    found.pop("job.edition", None)
+    found.pop(_SYNC_EVERY, None)
+    if sync_every != 100:
+        found[_SYNC_EVERY] = str(sync_every)
+    if edition == 2:
+        found["job.edition"] = "2"
+    if sources:
+        found[_SOURCES] = f"[{', '.join(map(_source, sources))}]"
+    return {f"syncer{key[3:]}" if key.startswith("hub.") else key: text for key, text in found.items()}
+
+
+def _source(fields: Mapping[str, str]) -> str:
+    has_bos = "prepare_from" in fields and fields["bos"] != '"always"'
+    earlier = {**fields, "bos": '"tokenizer"'}
+    if earlier.get("format") == '"auto"':
+        del earlier["format"]
+    shown = (f"{name} = {text}" for name, text in earlier.items() if name != "bos" or has_bos)
+    return f"{{{', '.join(shown)}}}"
+
+
+# JOINED starting_file
+# The file that `init --text` of 0.6.0 wrote, which a notebook's `api.init` must recognize to resume its run.
+
+
+def text_of_0_6(written: Mapping[str, Any], recipe: Mapping[str, Any]) -> str | None:
+    """Return the text for which that release wrote these tables from the ``recipe``, or None if it did not."""
+    description = recipe["job"]["description"].replace("the bundled text", "your text")
+    if written["job"]["description"] != description:
+        return None
+    (source,) = written["data"]["sources"]
+    return str(source["prepare_from"]) if source["path"].endswith("-bpe2048-128") else None

@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed import tensor as dtensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from torchtitan_diloco.island.checkpoint_staging import local
+from torchtitan_diloco.island.staging import local
 
 QKV = ("wq", "wk", "wv")
 

@@ -4,23 +4,319 @@ Loading asks only for the model's own tensors. Without a scale, a bias or an out
 with, the model computes something else, so such weights are refused.
 """
 
+import json
+import os
 import re
+import warnings
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Any
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.schema.titan import FAMILIES
+from torchtitan_diloco.errors import Absent, Finding, UserError, os_reason
 from torchtitan_diloco.store.branch_point import SETTING
-from torchtitan_diloco.titan.checkpoint import titan_02
-from torchtitan_diloco.titan.checkpoint.tied_weights import HEAD, require_equal_dcp, require_equal_safetensors
-from torchtitan_diloco.titan.checkpoint.weight_files import (
-    Header,
-    config_fields,
-    safetensors_files,
-    safetensors_headers,
-)
+from torchtitan_diloco.store.folder import MILESTONES, step_folders, step_of
+from torchtitan_diloco.store.milestones import is_milestone
 from torchtitan_diloco.util.units import first_names
+
+# JOINED weight_files
+# Find the files of initial weights, and read the names and shapes of their tensors from the headers.
+#
+# Commands use this module, so it imports torch only for a checkpoint in TorchTitan's format.
+
+SINGLE = "model.safetensors"
+INDEX = "model.safetensors.index.json"
+MAX_HEADER_BYTES = 100_000_000
+"""The limit of the safetensors format."""
+
+_LFS_POINTER = b"version https://git-lfs"
+_PIECES = "DCP_SHARDING_INFO"
+"""Metadata of a file in which one rank has saved its pieces of the tensors, with their offsets."""
+
+
+class Unchecked(UserError):
+    """This machine has none of the weights' files, or cannot read them. The machine of the job may."""
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """A stored tensor. Only safetensors have a ``dtype``, such as "BF16", and a ``file``."""
+
+    shape: tuple[int, ...]
+    dtype: str = ""
+    file: Path | None = None
+
+
+def require_checkpoint(folder: Path, in_hf: bool) -> None:
+    """Raise UserError, with a remedy, if ``folder`` is not a checkpoint of the expected kind. Lists files only."""
+    if not os.path.isdir(folder):
+        raise Absent(
+            f"{SETTING}: {folder} does not exist on this island; copy it there, or set the path only in the [[islands]] "
+            "table of an island that has the checkpoint, from which the others then get the weights"
+        )
+    if not os.access(folder, os.R_OK | os.X_OK):
+        raise Unchecked(f"{SETTING}: this account may not read {folder}; change its permissions")
+    has_safetensors = any(folder.glob("*.safetensors"))
+    is_titans = (folder / ".metadata").is_file() or is_milestone(folder)
+    if in_hf and not has_safetensors:
+        problem = f"{SETTING}: {folder} holds no safetensors"
+        if is_titans:
+            raise UserError(
+                f"{problem}, but a TorchTitan checkpoint; set checkpoint.initial_load_in_hf = false"
+            )
+        if any(folder.glob("pytorch_model*.bin")):
+            raise UserError(f"{problem}; save the model again with transformers' save_pretrained")
+        raise Unchecked(
+            f"{problem}; download the weights, or copy them there, or remove checkpoint.initial_load_in_hf"
+        )
+    if in_hf or is_titans:
+        return
+    problem = f"{SETTING}: {folder} is not a complete TorchTitan checkpoint"
+    saved = step_folders(folder)
+    steps = [path for path in saved if os.path.exists(path / ".metadata")]
+    steps = steps or [path for path in (*saved, *step_folders(folder / MILESTONES)) if is_milestone(path)]
+    if steps:
+        latest = max(steps, key=step_of)
+        raise UserError(f"{problem}; it holds checkpoints: give one of them, {latest} for instance")
+    if has_safetensors:
+        raise UserError(f"{problem}; it holds safetensors: set checkpoint.initial_load_in_hf = true")
+    raise Unchecked(f"{problem}; it has no .metadata, which is written last")
+
+
+def safetensors_files(folder: Path) -> list[Path]:
+    """Return the files that transformers would load, since a folder may also hold those of an earlier save.
+
+    If neither of transformers' file names is there, as in some of TorchTitan's saves, all files count. Raises UserError.
+    """
+    if (folder / "adapter_config.json").exists():
+        raise UserError(
+            f"{SETTING}: {folder} holds a PEFT adapter, which would be left out; save the result of merge_and_unload(), "
+            "or move adapter_config.json away to start from the base model"
+        )
+    chosen = config_fields(folder).get("transformers_weights")
+    names = [str(chosen)] if chosen else [name for name in (SINGLE, INDEX) if os.path.lexists(folder / name)]
+    if not names:
+        # macOS writes a hidden file beside each file that it copies.
+        return sorted(folder.glob("[!.]*.safetensors"))
+    file = folder / names[0]
+    return _shards(file) if file.suffix == ".json" else [file]
+
+
+def require_numbered_shards(folder: Path) -> None:
+    """Raise UserError if the tokenizer's folder has an index with which TorchTitan cannot build its adapter."""
+    index = folder / INDEX
+    for shard in _shards(index) if os.path.isfile(index) else ():
+        if not re.search(r"\d", shard.name):
+            raise UserError(
+                f"{SETTING}: {index} names {shard.name}, but TorchTitan needs numbered shards; remove the index"
+            )
+
+
+def _shards(index: Path) -> list[Path]:
+    try:
+        names = json.loads(index.read_bytes())["weight_map"].values()
+        return sorted({index.parent / name for name in names})
+    except OSError as error:
+        raise _unreadable(index, error) from error
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise UserError(f"{SETTING}: {index} is damaged ({error!r}); copy it again") from error
+
+
+def config_fields(folder: Path) -> dict[str, Any]:
+    """Return the fields of the folder's config.json, or none if it has none. Raises UserError."""
+    file = folder / hf_config.FILE
+    try:
+        return hf_config.read(file) if file.is_file() else {}
+    except UserError as error:
+        raise UserError(f"{SETTING}: {error}") from error
+
+
+def safetensors_headers(files: list[Path]) -> dict[str, Header]:
+    """Describe the tensors in these files. Raises UserError if a file is incomplete, or two hold the same tensor."""
+    headers: dict[str, Header] = {}
+    for file in files:
+        try:
+            own, are_pieces = _read_header(file)
+        except OSError as error:
+            raise _unreadable(file, error) from error
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise UserError(f"{SETTING}: {file} is damaged ({error}); copy it again") from error
+        for name, header in own.items():
+            if (other := headers.get(name)) and not are_pieces:
+                raise UserError(
+                    f"{SETTING}: both {other.file} and {file.name} hold {name}; remove the files of the earlier save"
+                )
+            shape = tuple(map(max, header.shape, (other or header).shape))
+            headers[name] = Header(shape, header.dtype, file)
+    return headers
+
+
+def _read_header(file: Path) -> tuple[dict[str, Header], bool]:
+    """Return a file's tensors, and whether they are pieces. The shape of a piece is that of the tensor up to its end."""
+    with open(file, "rb", buffering=0) as stream:
+        size = os.fstat(stream.fileno()).st_size
+        length = int.from_bytes(stream.read(8), "little")
+        if not 0 < length <= min(size - 8, MAX_HEADER_BYTES):
+            stream.seek(0)
+            if stream.read(len(_LFS_POINTER)) == _LFS_POINTER:
+                raise UserError(f"{SETTING}: {file} is a Git LFS pointer; run `git lfs pull` in its folder")
+            raise ValueError("it has no complete safetensors header")
+        entries = json.loads(stream.read(length))
+    metadata = entries.pop("__metadata__", None) or {}
+    expected = 8 + length + max((entry["data_offsets"][1] for entry in entries.values()), default=0)
+    if size != expected:
+        raise ValueError(f"it has {size} of {expected} bytes")
+    pieces = json.loads(metadata.get(_PIECES, "{}"))
+    headers = {}
+    for name, entry in entries.items():
+        offsets = pieces[name]["saved_offsets"] if pieces else [0] * len(entry["shape"])
+        shape = tuple(offset + count for offset, count in zip(offsets, entry["shape"], strict=True))
+        headers[name] = Header(shape, entry["dtype"], file)
+    return headers, bool(pieces)
+
+
+def dcp_headers(folder: str) -> dict[str, Header]:
+    """Describe the entries of a checkpoint in TorchTitan's format, at a path or URL. Other values count as scalars.
+
+    Raises UserError if a local file is missing or truncated.
+    """
+    from torchtitan_diloco.store.dcp_metadata import read_metadata
+
+    try:
+        metadata = read_metadata(folder, SETTING)
+    except UserError as error:  # the job may have a newer PyTorch
+        raise Unchecked(str(error)) from error
+    ends: dict[str, int] = defaultdict(int)
+    for item in metadata.storage_data.values() if "://" not in folder else ():
+        ends[item.relative_path] = max(ends[item.relative_path], item.offset + item.length)
+    for name, end in sorted(ends.items()):
+        file = Path(folder, name)
+        try:
+            size = file.stat().st_size
+        except OSError as error:
+            raise _unreadable(file, error) from error
+        if size < end:
+            raise UserError(f"{SETTING}: {file} is damaged (it has {size} of {end} bytes); copy it again")
+    entries = metadata.state_dict_metadata
+    return {name: Header(tuple(getattr(entry, "size", ()))) for name, entry in entries.items()}
+
+
+def _unreadable(file: Path, error: OSError) -> UserError:
+    if isinstance(error, FileNotFoundError):
+        return UserError(f"{SETTING}: {file} is missing; finish the download, or copy it there")
+    return Unchecked(f"{SETTING}: {file} cannot be read ({os_reason(error)}); make it readable")
+
+
+# JOINED tied_weights
+# Require that a tied model's stored output layer equals its embedding, which no header shows. Imports torch on use.
+
+HEAD = "lm_head.weight"
+ROWS = 4096
+"""Rows that are compared at a time, since a login node has little memory."""
+
+
+def require_equal_safetensors(folder: Path, stored: Mapping[str, Header], embedding: str) -> None:
+    """Raise UserError if `HEAD` differs from ``embedding``."""
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        with (
+            safe_open(stored[HEAD].file, "pt") as heads,
+            safe_open(stored[embedding].file, "pt") as embeddings,
+        ):
+            first = heads.get_slice(HEAD)
+            second = embeddings.get_slice(embedding)
+            count = first.get_shape()[0]
+            blocks = (slice(start, min(start + ROWS, count)) for start in range(0, count, ROWS))
+            is_equal = first.get_shape() == second.get_shape() and all(
+                first[rows].float().equal(second[rows].float()) for rows in blocks
+            )
+    except (OSError, SafetensorError) as error:
+        raise UserError(f"{SETTING}: {folder} is damaged ({error}); copy it again") from error
+    if not is_equal:
+        raise _untied(str(folder), HEAD, embedding)
+
+
+def require_equal_dcp(folder: str, stored: Mapping[str, Header], head: str, embedding: str) -> None:
+    """Raise UserError if two tensors of a checkpoint in TorchTitan's format differ."""
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    state = {name: torch.empty(stored[name].shape, dtype=torch.float32) for name in (head, embedding)}
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", message="torch.distributed is")
+        try:
+            dcp.load(state, checkpoint_id=folder, no_dist=True)
+        except dcp.CheckpointException as error:
+            raise UserError(f"{SETTING}: {folder} is damaged; copy it again") from error
+    if not state[head].equal(state[embedding]):
+        raise _untied(folder, head, embedding)
+
+
+def _untied(folder: str, head: str, embedding: str) -> UserError:
+    return UserError(
+        f"{SETTING}: the model ties its output layer to the embedding, but {head} in {folder} differs from "
+        f"{embedding}; set model.tie_embeddings = false, and tie_word_embeddings in any config.json there"
+    )
+
+
+# JOINED titan_02
+# Recognize a checkpoint of TorchTitan 0.2, and translate the names of its tensors to those of 0.3.
+
+DATA_RESTARTS = Finding(
+    "the data is read from its beginning, since the position of TorchTitan 0.2's loader cannot be restored",
+    "use other data to avoid repeats",
+)
+
+_RENAMED = {
+    r"^output\.": "lm_head.",
+    r"\.attention\.(w[qkv])\.": r".attention.qkv_linear.\1.",
+    r"\.moe\.experts\.(w[13])$": r".moe.routed_experts.inner_experts.\1_EFD",
+    r"\.moe\.experts\.w2$": ".moe.routed_experts.inner_experts.w2_EDF",
+    r"\.moe\.expert_bias$": ".moe.expert_bias_E",
+}
+_MARKS = {
+    "deepseek_v3": ".attention.wkv_a.",
+    "gpt_oss": ".attention.sinks",
+    "qwen3": ".attention.q_norm.",
+    "llama4": ".moe.",
+}
+"""Part of a tensor's name that Llama 3 and the later families in this table do not have."""
+
+
+def is_titan_02(keys: Collection[str]) -> bool:
+    """Return whether these are the keys of a TorchTitan 0.2 checkpoint. Later versions renamed the output layer."""
+    return "output.weight" in keys and "lm_head.weight" not in keys
+
+
+def current_name(name: str) -> str:
+    for old, new in _RENAMED.items():
+        name = re.sub(old, new, name)
+    return name
+
+
+def require_family(folder: str, stored: Collection[str], wanted: Collection[str]) -> None:
+    """Raise UserError unless the ``stored`` tensors are Llama 3's or Qwen3's, and of the family of any ``wanted`` ones."""
+    family = _family(stored)
+    problem = f"{SETTING}: {folder} holds a {family} model of TorchTitan 0.2"
+    if family not in FAMILIES:
+        raise UserError(
+            f"{problem}, and only {' and '.join(FAMILIES)} can be read; convert it with that version's convert_to_hf.py, "
+            "and set checkpoint.initial_load_in_hf = true"
+        )
+    if wanted and _family(wanted) != family:
+        raise UserError(f'{problem}; set model.name = "{family}"')
+
+
+def _family(names: Collection[str]) -> str:
+    return next((family for family, mark in _MARKS.items() if any(mark in name for name in names)), "llama3")
+
+
+# JOINED initial_tensors
 
 IGNORE = "checkpoint.initial_load_ignore"
 EMBEDDING = "tok_embeddings.weight"
@@ -111,9 +407,9 @@ def match_dcp(
     """
     stored = {key: header for key, header in headers.items() if not key.startswith(_OTHER_STATES)}
     names = {name: name for name in stored}
-    if titan_02.is_titan_02(stored):
-        titan_02.require_family(folder, stored, wanted.shapes)
-        names = {titan_02.current_name(name): name for name in stored}
+    if is_titan_02(stored):
+        require_family(folder, stored, wanted.shapes)
+        names = {current_name(name): name for name in stored}
     sources = {name: names.get(name, name) for name in wanted.shapes}
     _require_all(folder, stored, sources, wanted.shapes)
     is_compared = compare_tied and {HEAD, EMBEDDING} <= sources.keys()

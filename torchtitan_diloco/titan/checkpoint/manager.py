@@ -6,26 +6,30 @@ outer state (``outer.json`` and safetensors; identical on every island), the mod
 
 import logging
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Literal, TypeVar
 
 import torch
+import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.state_dict_saver import AsyncSaveResponse
 from torchtitan.components.checkpointer import DATALOADER, MODEL, OPTIMIZER, TRAIN_STATE
+from torchtitan.components.checkpointer import dcp as upstream
 from torchtitan.components.checkpointer.dcp import AsyncMode
 from torchtitan.tools import filesystem
 
-from torchtitan_diloco.config.schema.milestones import MilestonesConfig
+from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.errors import Absent, UserError, unwritable
-from torchtitan_diloco.exchange.hub_client.early_download import EarlyDownload
-from torchtitan_diloco.island.checkpoint_staging import KeptCopy, local
+from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
+from torchtitan_diloco.island.staging import KeptCopy, local
 from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.rollback import Rollback
@@ -38,17 +42,15 @@ from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths, step_name
 from torchtitan_diloco.store.milestones import MilestoneWriter
 from torchtitan_diloco.store.outer_state import Allocate, OuterParts, State
-from torchtitan_diloco.titan.checkpoint.checkpoint_group import checkpoint_group
-from torchtitan_diloco.titan.checkpoint.dcp_hashing import VerifyingReader, hashing_writer
-from torchtitan_diloco.titan.checkpoint.empty_optimizer import (
+from torchtitan_diloco.titan.checkpoint.fused_weights import keep_qkv_sharded
+from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
+from torchtitan_diloco.titan.checkpoint.model_check import check_resume
+from torchtitan_diloco.titan.checkpoint.optimizer_state import (
     has_trained,
     lacks_moments,
     zero_moments_if_empty,
 )
-from torchtitan_diloco.titan.checkpoint.fused_weights import keep_qkv_sharded
-from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
-from torchtitan_diloco.titan.checkpoint.model_check import check_resume
-from torchtitan_diloco.titan.checkpoint.saving import Ranks, Save, Saving
+from torchtitan_diloco.titan.checkpoint.saving import Ranks, Save, Saving, VerifyingReader, hashing_writer
 from torchtitan_diloco.titan.checkpoint.selection import (
     DCP_FILE,
     OUTER_FILE,
@@ -65,6 +67,41 @@ from torchtitan_diloco.titan.own_code.classes import overridden
 from torchtitan_diloco.util.runtime import follow, report_only
 
 logger = logging.getLogger(__name__)
+
+# JOINED checkpoint_group
+# Run TorchTitan's synchronous saves and loads on the checkpoint process group.
+#
+# TorchTitan passes no group to DCP. Ranks would wait for each other's disks in an NCCL collective, under the training timeout.
+
+_CONSOLIDATE = "consolidate_safetensors_files_on_every_rank"
+
+
+@contextmanager
+def checkpoint_group(
+    group: dist.ProcessGroup | None,
+    writer: dcp.StorageWriter | None = None,
+    reader: dcp.StorageReader | None = None,
+) -> Iterator[None]:
+    """Pass ``group`` to the DCP calls that TorchTitan's checkpoint manager makes within the context.
+
+    ``writer`` and ``reader`` go to the calls for which TorchTitan has none.
+    """
+    namespace = vars(upstream)
+    before = {name: namespace[name] for name in ("dcp", _CONSOLIDATE)}
+
+    def save(*arguments: Any, storage_writer: dcp.StorageWriter | None = None, **named: Any) -> Any:
+        return dcp.save(*arguments, storage_writer=storage_writer or writer, process_group=group, **named)
+
+    bound = {"save": save, "load": partial(dcp.load, storage_reader=reader, process_group=group)}
+    namespace["dcp"] = SimpleNamespace(**vars(dcp) | bound)
+    namespace[_CONSOLIDATE] = partial(before[_CONSOLIDATE], process_group=group)
+    try:
+        yield
+    finally:
+        namespace.update(before)
+
+
+# JOINED manager
 
 T = TypeVar("T")
 

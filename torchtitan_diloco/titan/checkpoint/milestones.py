@@ -11,8 +11,7 @@ from typing import Any
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.milestone_command import ALERT
 from torchtitan_diloco.observe.reading import Event, latest_event
-from torchtitan_diloco.outer.history.origin import first_step
-from torchtitan_diloco.store.command_progress import ancestry, note_elsewhere
+from torchtitan_diloco.outer.history.lineage import first_step
 from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import IslandPaths, StepPaths
@@ -20,10 +19,12 @@ from torchtitan_diloco.store.milestones import (
     Content,
     Milestone,
     MilestoneWriter,
+    ancestry,
     global_tensors,
     link_or_copy,
-    milestones,
+    list_milestones,
     move_aside,
+    note_elsewhere,
     write_description,
 )
 from torchtitan_diloco.store.outer_state import parts_by_tensor
@@ -80,7 +81,7 @@ class IslandMilestones:
         if not (latest and latest["event"] == "end" and latest["step"] == marker.step):
             return
         # A longer run may convert the island's own step to another step than the finished run did.
-        copies = [one.step for one in milestones(self._writer.folder) if _is_copy(one, marker)]
+        copies = [one.step for one in list_milestones(self._writer.folder) if _is_copy(one, marker)]
         self._submit(max(copies, default=self._progress(marker.step)), checkpoint, marker, is_final=True)
         self.wait()
 
@@ -118,7 +119,7 @@ class IslandMilestones:
         self, step: int, marker: CommitMarker, final: Mapping[str, Any] | None
     ) -> None:
         """Make way for the final state. A token budget can end at a step that was saved before the final slots."""
-        for one in milestones(self._writer.folder):
+        for one in list_milestones(self._writer.folder):
             is_same = ancestry(one.outer) == ancestry(final) if final else _is_copy(one, marker)
             if one.step == step and not is_same:
                 move_aside([one.path])

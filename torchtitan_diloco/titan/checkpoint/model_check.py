@@ -6,15 +6,15 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.dump import describe_changes
+from torchtitan_diloco.config.resolved import describe_changes
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.data.preparing.tokenizer import read_tokenizer_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import how_to_restore, require_same_model
-from torchtitan_diloco.outer.identity import Identity, changed, identity_in
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED
+from torchtitan_diloco.outer.spec import Identity, changed, identity_in
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.store.commit_marker import Files
 from torchtitan_diloco.store.model_record import ModelRecord

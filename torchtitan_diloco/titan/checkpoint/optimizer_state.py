@@ -1,14 +1,20 @@
 """On resume, the optimizer's state comes from the checkpoint and its hyperparameters from the configuration."""
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
 from typing import Any
 
+import torch
 from torch.optim import Optimizer
 
+from torchtitan_diloco.island.staging import local
+
 logger = logging.getLogger(__name__)
+
+# JOINED optimizer_state
 
 
 def keep_hyperparameters(optimizers: Iterable[Optimizer]) -> list[str]:
@@ -44,3 +50,69 @@ def _override(
                     changes.append(change)
         groups.append(saved | wanted)
     return state | {"param_groups": groups}
+
+
+# JOINED state_precision
+# Resume an optimizer's state in the precision that it was saved in.
+#
+# ``Optimizer.load_state_dict`` casts the state to the parameter's dtype. A float32 master copy of a bfloat16 parameter would
+# then lose every small update for the rest of the run.
+
+
+def keep_state_precision(optimizer: Optimizer) -> None:
+    """Make each later ``load_state_dict`` keep the state's tensors that are more precise than their parameter."""
+    saved: dict[torch.Tensor, dict[str, Any]] = {}
+
+    def remember(_: Optimizer, state_dict: dict[str, Any]) -> None:
+        # PyTorch reports groups that do not match.
+        for group, stored in zip(optimizer.param_groups, state_dict["param_groups"], strict=False):
+            for parameter, name in zip(group["params"], stored["params"], strict=False):
+                saved[parameter] = state_dict["state"].get(name, {})
+
+    def restore(_: Optimizer) -> None:
+        for parameter, tensors in saved.items():
+            for name, tensor in tensors.items():
+                loaded = optimizer.state[parameter].get(name)
+                if _is_rounded(tensor, loaded):
+                    optimizer.state[parameter][name] = tensor.to(loaded.device)
+        saved.clear()
+
+    optimizer.register_load_state_dict_pre_hook(remember)
+    optimizer.register_load_state_dict_post_hook(restore)
+
+
+def _is_rounded(saved: Any, loaded: Any) -> bool:
+    if not (isinstance(saved, torch.Tensor) and isinstance(loaded, torch.Tensor)):
+        return False
+    return saved.is_floating_point() and saved.dtype.itemsize > loaded.dtype.itemsize
+
+
+# JOINED empty_optimizer
+# Checkpoints of an inner optimizer without state: after non-finite values, or before a joiner's first step.
+#
+# DCP needs the same keys in every checkpoint, so such an optimizer is stored with zero moments.
+
+
+@contextmanager
+def zero_moments_if_empty(optimizers: Sequence[Optimizer]) -> Iterator[None]:
+    """Let a save allocate the missing state, and remove it again so that saving does not change the next step."""
+    empty = [optimizer for optimizer in optimizers if not optimizer.state]
+    for optimizer in empty:
+        optimizer.zero_grad(set_to_none=True)  # TorchTitan allocates nothing while there are gradients
+    try:
+        yield
+    finally:
+        for optimizer in empty:
+            optimizer.state.clear()
+
+
+def has_trained(optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether any moment on this rank is not zero."""
+    states = (state for optimizer in optimizers for state in optimizer.state.values())
+    moments = (value for state in states for name, value in state.items() if name != "step")
+    return any(not torch.is_tensor(moment) or bool(local(moment).any()) for moment in moments)
+
+
+def lacks_moments(keys: Collection[str]) -> bool:
+    """Return whether a checkpoint has an optimizer but none of its state, as 0.1.0 could write."""
+    return {key.split(".")[1] for key in keys if key.startswith("optimizer.")} == {"param_groups"}

@@ -3,7 +3,7 @@
 from importlib.util import find_spec
 from typing import Any
 
-from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.versions import INSTALL_TRANSFORMERS
@@ -21,7 +21,7 @@ def model_spec(model: ModelConfig) -> Any:
         )
     from torchtitan_diloco.titan.hf import backend, comparison
 
-    fields = hf_fields.fields_of(model)
+    fields = hf_config.fields_of(model)
     as_09 = model.hf_behavior == "0.9"
     if not as_09:  # such a run has passed the comparison of its own release
         comparison.require_same_logits(fields)

@@ -12,22 +12,117 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 import torch
+import torch._dynamo
 from torch import nn
 from torch.distributed.tensor import DTensor, distribute_tensor
+from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.experiments.transformers_modeling_backend.model import HFTransformerModel, SliceableModuleDict
+from torchtitan.experiments.transformers_modeling_backend.module_conversion import convert_hf_to_module
+from torchtitan.experiments.transformers_modeling_backend.parallelize import apply_fsdp
+from transformers import masking_utils
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightRenaming
 
-from torchtitan_diloco.config import hf_fields
-from torchtitan_diloco.config.schema.shape import FLEX_HEAD_DIM
-from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
+from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.schema.ranges import TRANSFORMERS
+from torchtitan_diloco.config.schema.titan import FLEX_HEAD_DIM
 from torchtitan_diloco.titan.api import ModelSpec
 from torchtitan_diloco.titan.cpu import accelerator_present
 from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values, loaded_config
-from torchtitan_diloco.titan.hf.graphs import always_packed
-from torchtitan_diloco.titan.hf.parallel import parallelize_03, parallelize_05
 from torchtitan_diloco.titan.utils import canonical_fqn
 from torchtitan_diloco.util.versions import V05
+
+# JOINED graphs
+# Keep the compiled layers of ``transformers`` within Dynamo's limit of graphs, beyond which a job would end.
+
+GRAPHS_PER_LAYER = 8
+"""Dynamo's default for one function. It covers training, validation and other batch sizes."""
+
+
+def allow_graphs(layers: int) -> None:
+    """Give each layer a limit of its own. All share one function, but another window or RoPE needs other graphs."""
+    config = torch._dynamo.config
+    config.recompile_limit = max(config.recompile_limit, GRAPHS_PER_LAYER * layers)
+    config.accumulated_recompile_limit = max(config.accumulated_recompile_limit, config.recompile_limit)
+
+
+@contextmanager
+def always_packed() -> Iterator[None]:
+    """Give a batch without a document boundary the same kind of mask as any other, so that it needs no other graph.
+
+    ``transformers`` has no option for that.
+    """
+    original = masking_utils.find_packed_sequence_indices
+
+    def documents(position_ids: torch.Tensor) -> torch.Tensor:
+        found = original(position_ids)
+        return position_ids.new_zeros(position_ids.shape, dtype=torch.int64) if found is None else found
+
+    masking_utils.find_packed_sequence_indices = documents
+    try:
+        yield
+    finally:
+        masking_utils.find_packed_sequence_indices = original
+
+
+# JOINED parallel
+# Apply activation checkpointing, compilation and the backend's FSDP. The backend's own function unties the embeddings.
+
+
+def parallelize_03(model: Any, *, parallel_dims: Any, training: Any, parallelism: Any, **options: Any) -> Any:
+    """The ``parallelize_fn`` for TorchTitan 0.3."""
+    from torchtitan.distributed.compile import apply_compile
+
+    if options["ac_config"] is not None:
+        options["ac_config"].build(dump_folder=options["dump_folder"]).apply(model)
+    compile_config = options["compile_config"]
+    if compile_config.enable and "model" in compile_config.components:
+        apply_compile(model, compile_config=compile_config, parallel_dims=parallel_dims)
+    dtypes = training.mixed_precision_param, training.mixed_precision_reduce
+    offloads = training.enable_cpu_offload
+    _shard(
+        model,
+        parallel_dims,
+        parallelism,
+        dtypes,
+        cpu_offload=offloads,
+        enable_symm_mem=parallelism.enable_fsdp_symm_mem,
+    )
+    return model
+
+
+def parallelize_05(
+    model: Any, *, parallelism_context: Any, precision: Any, parallelism: Any, **options: Any
+) -> Any:
+    """The model's method ``parallelize`` for TorchTitan 0.5."""
+    if options["activation_remat"] is not None:
+        convert_hf_to_module(model.layers)
+        options["activation_remat"].apply(model)
+    _shard(
+        model,
+        parallelism_context,
+        parallelism,
+        (precision.param_dtype, precision.reduce_dtype),
+        cpu_offload=parallelism.fsdp_enable_cpu_offloading,
+        symm_mem_scope=parallelism.fsdp_symm_mem_scope,
+    )
+    return model
+
+
+def _shard(model: Any, dims: Any, parallelism: Any, dtypes: tuple[str, str], **options: Any) -> None:
+    allow_graphs(len(model.layers))  # transformers compiles FlexAttention even without compile.enable
+    apply_fsdp(
+        model,
+        dims.get_mesh(["dp_replicate", "dp_shard"] if dims.dp_replicate_enabled else ["dp_shard"]),
+        param_dtype=TORCH_DTYPE_MAP[dtypes[0]],
+        reduce_dtype=TORCH_DTYPE_MAP[dtypes[1]],
+        pp_enabled=False,
+        reshard_after_forward_policy=parallelism.fsdp_reshard_after_forward,
+        **options,
+    )
+
+
+# JOINED backend
 
 if TYPE_CHECKING or not V05:
     from torchtitan.protocols.model import BaseModel
@@ -100,7 +195,7 @@ class TransformersModel(HFTransformerModel):
 
         @property
         def vocab_size(self) -> int:
-            return hf_fields.shape(self.hf_fields).vocab_size
+            return hf_config.shape(self.hf_fields).vocab_size
 
         @property
         def exported_fields(self) -> dict[str, Any]:
@@ -116,7 +211,7 @@ class TransformersModel(HFTransformerModel):
 
         def get_nparams_and_flops(self, model: Any, seq_len: int) -> tuple[int, int]:
             """Count the FLOPs of a token as TorchTitan does for a dense model, without the attention windows."""
-            shape = hf_fields.shape(self.hf_fields)
+            shape = hf_config.shape(self.hf_fields)
             parameters = sum(each.numel() for each in model.parameters())
             lookups = 0 if model.enable_weight_tying else model.tok_embeddings.weight.numel()
             attention = shape.n_layers * shape.n_heads * shape.head_dim * seq_len
@@ -201,7 +296,7 @@ def _unsharded(module: nn.Module) -> Iterator[None]:
 def model_config(
     fields: dict[str, Any], attention: str = "sdpa", as_09: bool = False
 ) -> TransformersModel.Config:
-    length = {"max_context_length": hf_fields.shape(fields).max_seq_len} if V05 else {}
+    length = {"max_context_length": hf_config.shape(fields).max_seq_len} if V05 else {}
     return TransformersModel.Config(hf_fields=fields, attention=attention, as_09=as_09, **length)
 
 
@@ -222,7 +317,7 @@ def model_spec(fields: dict[str, Any], as_09: bool = False) -> ModelSpec:
 
 def _attention(fields: dict[str, Any], as_09: bool) -> str:
     """Choose FlexAttention on an accelerator, since SDPA would need a dense mask for each sequence."""
-    can_use_flex = hf_fields.shape(fields).head_dim >= FLEX_HEAD_DIM and not fields.get("attention_dropout")
+    can_use_flex = hf_config.shape(fields).head_dim >= FLEX_HEAD_DIM and not fields.get("attention_dropout")
     if not (accelerator_present() and can_use_flex):
         return "sdpa"
     with torch.device("meta"):

@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config import hf_config, hf_fields
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.run import ModelConfig
-from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.config.schema.titan import Shape
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.branch_point import SETTING
-from torchtitan_diloco.titan.checkpoint.weight_files import config_fields
+from torchtitan_diloco.titan.checkpoint.initial_tensors import config_fields
 
 
 def require_own_config(
@@ -41,11 +41,11 @@ def require_own_config(
 
 
 def _effective_changes(file: Path, fields: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
-    from torchtitan_diloco.titan.hf.equivalence import effective_changes
-    from torchtitan_diloco.titan.hf.structure import obstacle
+    from torchtitan_diloco.titan.hf.building import obstacle
+    from torchtitan_diloco.titan.hf.comparison import effective_changes
 
     kind = config_fields(file.parent).get("model_type", fields["model_type"])  # refuses a damaged file
-    own = hf_fields.without_code(json.loads(file.read_bytes())) | {"model_type": str(kind)}
+    own = hf_config.without_code(json.loads(file.read_bytes())) | {"model_type": str(kind)}
     if cause := obstacle(own):
         raise UserError(f"{SETTING}: the model of {file} cannot be trained here, because {cause}")
     return effective_changes(own, fields)
@@ -56,5 +56,5 @@ def saved_name(model: ModelConfig) -> Callable[[str], str]:
     from torchtitan_diloco.titan.hf.backend import Adapter, model_config
 
     return Adapter(
-        model_config(hf_fields.fields_of(model), as_09=model.hf_behavior == "0.9"), None
+        model_config(hf_config.fields_of(model), as_09=model.hf_behavior == "0.9"), None
     ).saved_name

@@ -2,8 +2,9 @@
 
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Annotated, Any
 
 import torch
@@ -11,24 +12,23 @@ import tyro
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data.corpus import Sequences
+from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import SHARDS
-from torchtitan_diloco.data.divided.reader import DividedCorpus
-from torchtitan_diloco.data.joined import Samples
+from torchtitan_diloco.data.divided.parts import DividedCorpus
 from torchtitan_diloco.data.reading.corpus_size import require_batch
-from torchtitan_diloco.data.reading.held_out import source_names, split
-from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
-from torchtitan_diloco.data.reading.read_ahead import ReadAhead
-from torchtitan_diloco.data.reading.run_sources import Placement
-from torchtitan_diloco.data.reading.samples import reopen, require_embeddings
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
+from torchtitan_diloco.data.reading.samples import Placement, reopen, require_embeddings
 from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
-from torchtitan_diloco.data.reading.walk import Walk
+from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import require_same_corpora, require_same_order
 from torchtitan_diloco.titan.api import BaseDataLoader
+from torchtitan_diloco.titan.loaders.partition import Batch, pad_rows
 
 logger = logging.getLogger(__name__)
+
+# JOINED dataloader
 
 
 class CorpusDataLoader(BaseDataLoader):
@@ -262,3 +262,50 @@ def _check_names(given: list[DataSource], sources: list[Source]) -> None:
                 f"{source.name[:NAME_LENGTH]}); keep one of them, with a larger weight"
             )
         first[source.name] = table.path
+
+
+# JOINED held_out_loader
+# TorchTitan's loader interface over a held-out set.
+
+
+class HeldOutLoader(BaseDataLoader):
+    """One pass over this rank's part of a held-out set, in batches of a constant shape. It has no state to save."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseDataLoader.Config):
+        data: Annotated[HeldOutSet, tyro.conf.Suppress] = field(default_factory=HeldOutSet)
+        infinite: Annotated[bool, tyro.conf.Suppress] = False
+        """Set by TorchTitan's validator and unused: repeated sequences would bias the loss."""
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        dp_world_size: int,
+        dp_rank: int,
+        tokenizer: Any,
+        seq_len: int,
+        local_batch_size: int,
+    ) -> None:
+        self._data = config.data
+        self._parts = config.data.open(tokenizer.tokenizer_path, seq_len)
+        self._rank, self._ranks, self._rows = dp_rank, dp_world_size, local_batch_size
+
+    def __iter__(self) -> Iterator[Batch]:
+        return self._read(self._parts, self._rows)
+
+    def by_source(self, limit: int | None) -> dict[str, Callable[[int], Iterator[Batch]]]:
+        """Return, by source, a function from the batch size to this rank's part of a sample of ``limit`` sequences."""
+        return {
+            name: partial(self._read, [part]) for name, part in self._data.sample(self._parts, limit).items()
+        }
+
+    def _read(self, parts: Sequence[Samples], rows: int) -> Iterator[Batch]:
+        for sequences in batches(parts, rows, rank=self._rank, ranks=self._ranks):
+            yield pad_rows(as_batch(sequences), rows)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Ignore the state: every pass starts at the beginning."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from torchtitan.models.common.moe import MoE
 
-from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.tokenizer import tokenizer_digest, training_folder
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.loaders.tokenizer import SETTING, Tokenizer
@@ -37,7 +37,7 @@ def architecture(spec: Any) -> dict[str, Any]:
         found |= {key: value for key, value in shape.items() if value or value is False} | found
         found.pop("max_seq_len", None)
     if hasattr(spec.model, "hf_fields"):
-        found = hf_fields.identity(spec.model.hf_fields) | found
+        found = hf_config.identity(spec.model.hf_fields) | found
     values: dict[str, dict[Any, None]] = defaultdict(dict)
     for config in _configs(spec.model):
         if isinstance(config, MoE.Config):

@@ -15,8 +15,11 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.checkpoint_staging import local
+from torchtitan_diloco.island.staging import local
+from torchtitan_diloco.titan.api import ParallelDims
 from torchtitan_diloco.util.versions import V04
+
+# JOINED loss
 
 if V04:
     from torchtitan_diloco.titan.v04.differences import MTPLoss
@@ -128,3 +131,19 @@ def _vocabulary_group(logits: torch.Tensor) -> dist.ProcessGroup | None:
 def _gradient_only(value: torch.Tensor) -> torch.Tensor:
     """Return zeros that have the gradient of ``value``."""
     return value - value.detach()
+
+
+# JOINED pipeline
+# The loss under pipeline parallelism, where TorchTitan reports -1 on every stage but the last.
+
+
+def last_stage_loss(loss: torch.Tensor, dims: ParallelDims, has_last_stage: bool) -> torch.Tensor:
+    """The last stage's ``loss`` as a float32 scalar. All ranks of the pipeline must call it.
+
+    A sum rather than a broadcast, because the schedule decides which rank holds the last stage.
+    """
+    own = local(loss).detach().float().reshape(())
+    shared: torch.Tensor = dist_utils.dist_sum_tensor(
+        own if has_last_stage else torch.zeros_like(own), dims.get_mesh("pp")
+    )
+    return shared

@@ -1,17 +1,125 @@
 """Compute a model's loss, or sample from it, in a single process, without a trainer or a process group."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from copy import copy, deepcopy
+from dataclasses import fields, is_dataclass, replace
+from typing import Any, NamedTuple
 
 import torch
 from torchtitan.tools import utils
 
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.ranges import is_user_base
+from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig, TrainingConfig
 from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.model.build import build_model
+from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.titan.model.spec import island_base, run_model
+from torchtitan_diloco.titan.own_code.config import override_parts
+from torchtitan_diloco.titan.sections import refused_by_torchtitan
+from torchtitan_diloco.titan.translate import trainer_config
 from torchtitan_diloco.util.units import first_names
 from torchtitan_diloco.util.versions import V04
+
+# JOINED build
+# Build the model that a run trains, for the commands that have no trainer.
+
+_DEGREES = ("tensor", "context", "pipeline", "expert")
+
+
+class BuiltModel(NamedTuple):
+    """The result of `build_model`.
+
+    Attributes:
+        spec: The result of `run_model`, from which the model's identity is derived.
+        architecture: The model's config after the trainer's changes.
+        module: The unsharded model, on the meta device.
+    """
+
+    spec: Any
+    architecture: Any
+    module: Any
+
+
+def build_model(
+    run: RunConfig, *, to_run: bool = False, keeps_precision: bool = False, base: Any = None
+) -> BuiltModel:
+    """Build a run's model. Raises UserError.
+
+    As in TorchTitan's trainer, the config comes from `run_model`, is updated from the trainer's config, and then gets the
+    overrides. ``to_run`` prepares it for forward passes on this machine's device. A CPU then computes in float32,
+    unless ``keeps_precision``. The model is built from a copy of ``base``, or else from a new `island_base`.
+    """
+    is_own = is_user_base(run.job.base)
+    if to_run:
+        # The backend is part of what identifies the user's model.
+        backend = run.parallelism.expert_parallel_comm_backend if is_own else "standard"
+        run = replace(run, parallelism=ParallelismConfig(expert_parallel_comm_backend=backend))
+    if is_own:
+        base = _copied(base) if base else island_base(run)
+    spec = run_model(
+        run, converts=False, base=base
+    )  # converters need specific hardware, and do not affect names
+    config = None
+    dtype = torch.float32
+    if to_run:
+        training = TrainingConfig(
+            seq_len=run.training.seq_len, mixed_precision_param=run.training.mixed_precision_param
+        )
+        config = trainer_config(Trainer.Config, RunConfig(training=training), model_spec=spec)
+        cpu.adapt_config(config, ["training.mixed_precision_param"] if keeps_precision else [])
+        dtype = getattr(torch, config.training.mixed_precision_param)
+        if getattr(spec.model, "mtp_layers", None):  # only the next token is scored
+            spec.model.mtp_layers = []
+    architecture = spec.model
+    if is_own:
+        architecture = _as_trained(run, base, deepcopy(spec), to_run)
+    elif to_run and not V04:
+        architecture.update_from_config(config=config)
+    with torch.device("meta"), utils.set_default_dtype(dtype):
+        return BuiltModel(spec, architecture, architecture.build())
+
+
+def _copied(base: Any) -> Any:
+    """Copy what building a model may change. Other parts may hold a whole tokenizer or data set."""
+    twin = copy(base)
+    if V04:
+        twin.original = copy(base.original)
+    else:
+        for field in fields(base):
+            if is_dataclass(section := getattr(base, field.name)):
+                setattr(twin, field.name, copy(section))
+    twin.model_spec = deepcopy(base.model_spec)
+    return twin
+
+
+def _as_trained(run: RunConfig, config: Any, spec: Any, to_run: bool) -> Any:
+    """Return the model's config after the changes that the trainer makes for the config of the user's function."""
+    with refused_by_torchtitan("job.base"):
+        if V04:
+            config = config.original
+            config.model = spec.model
+            _override(config, "model")
+            return config.model
+        config.model_spec = spec
+        config.training.seq_len = run.training.seq_len
+        for name in _DEGREES if to_run else ():
+            setattr(config.parallelism, f"{name}_parallel_degree", 1)
+        spec.model.update_from_config(config=config)
+        _override(config, "model_spec")
+        return spec.model
+
+
+def _override(config: Any, name: str) -> None:
+    try:
+        override_parts(config, [name])
+    except ImportError as error:  # only the compute nodes may have what an override imports
+        raise Absent(
+            f"job.base: {error}; install that on this machine to check or export the model"
+        ) from error
+
+
+# JOINED scoring
 
 if V04:
     from torchtitan_diloco.titan.v04.differences import attention_metadata

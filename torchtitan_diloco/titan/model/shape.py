@@ -8,9 +8,9 @@ from torchtitan.models.common import RMSNorm
 from torchtitan.models.common.config_utils import make_gqa_config
 from torchtitan.models.common.moe import MoE
 
-from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.hf_config import LLAMA3_ROPE
-from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.config.schema.titan import Shape
 from torchtitan_diloco.util.versions import V04
 
 if V04:
@@ -24,7 +24,7 @@ _FAMILIES = {llama3.Llama3Model.Config: "llama3", qwen3.Qwen3Model.Config: "qwen
 def shape_of(model: Any) -> Shape:
     """Return the shape of a ``Decoder.Config``, or of a model of ``transformers``."""
     if hasattr(model, "hf_fields"):
-        return hf_fields.shape(model.hf_fields)
+        return hf_config.shape(model.hf_fields)
     attention, last = _first_attention(model), model.layers[-1]
     rope: Any = getattr(attention, "rope", None)
     moe = next((found for _, found, *_ in last.traverse(MoE.Config)), None)

@@ -5,15 +5,15 @@ from dataclasses import replace
 from typing import Any
 
 from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape
+from torchtitan_diloco.config.schema.ranges import TRANSFORMERS, is_user_base, text_models
 from torchtitan_diloco.config.schema.run import ModelConfig, ParallelismConfig, RunConfig
-from torchtitan_diloco.config.schema.shape import configured_shape, custom_keys
-from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base, text_models
+from torchtitan_diloco.config.schema.titan import configured_shape, custom_keys
 from torchtitan_diloco.config.validation.titan import removed_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan import hf
-from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import base_config, inspected_base
 from torchtitan_diloco.titan.model.registry import comm_backend, families, flavors, spec_builder
+from torchtitan_diloco.titan.sections import refused_by_torchtitan
 from torchtitan_diloco.util.versions import V04
 
 
@@ -158,7 +158,7 @@ def converters(config: RunConfig) -> list[Any]:
     if not config.model.converters:
         return []
     if V04:
-        from torchtitan_diloco.titan.v04 import transforms
+        from torchtitan_diloco.titan.v04 import model as transforms
 
         return transforms.converters(config)
     from torchtitan.components import quantization as theirs

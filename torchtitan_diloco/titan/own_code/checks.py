@@ -1,29 +1,56 @@
 """Refuse the settings that cannot work with a component of the user's, and warn of a loader that islands cannot split."""
 
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+import gc
+import logging
+import pickle
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from copy import deepcopy
+from dataclasses import fields, is_dataclass
+from functools import partial
+from itertools import islice
 from typing import Any
 
 import torch
+import xxhash
+from torch import nn
+from torchtitan.components.checkpointer import DATALOADER
+from torchtitan.config.override import derive
 
-from torchtitan_diloco.config.own_loader import SETTING, needs_parts
+from torchtitan_diloco.config.defaults import SETTING, needs_parts
 from torchtitan_diloco.config.resolved import Resolved
-from torchtitan_diloco.config.schema.catalog import base_values
-from torchtitan_diloco.config.schema.own_tokenizer import own_tokenizer
+from torchtitan_diloco.config.schema.catalog import base_values, own_tokenizer
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.outer.defaults import Source
-from torchtitan_diloco.titan.loaders.upstream import is_splittable
-from torchtitan_diloco.titan.lr_schedule import require_lambda_schedule
-from torchtitan_diloco.titan.optimizers import GroupedOptimizers
-from torchtitan_diloco.titan.own_code.classes import class_of, overridden
+from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import outlast_signals
+from torchtitan_diloco.island.master_copies import MasterCopies
+from torchtitan_diloco.island.optimizer_trial import Outcome, try_write
+from torchtitan_diloco.island.parameters import local_part
+from torchtitan_diloco.island.tensors import model_parameters
+from torchtitan_diloco.outer.spec import Source
+from torchtitan_diloco.titan.api import DIMS, DataloaderExhaustedError, Trainer
+from torchtitan_diloco.titan.generate_catalog import inspected_base
+from torchtitan_diloco.titan.loaders.partition import Reader
+from torchtitan_diloco.titan.loaders.upstream import RankData, is_splittable
+from torchtitan_diloco.titan.optimizers import GroupedOptimizers, require_lambda_schedule
+from torchtitan_diloco.titan.own_code.classes import (
+    HYPERPARAMETERS,
+    class_of,
+    is_own,
+    overridden,
+    own_classes,
+)
 from torchtitan_diloco.titan.own_code.config import override_parts
-from torchtitan_diloco.titan.own_code.own_values import HYPERPARAMETERS
 from torchtitan_diloco.titan.sections import require_places
 from torchtitan_diloco.titan.validation import OwnValidator
 from torchtitan_diloco.util.versions import V04
+
+logger = logging.getLogger(__name__)
+
+# JOINED checks
 
 
 def require_usable_parts(run: RunConfig, config: Any) -> None:
@@ -128,3 +155,287 @@ def _trial_schedule(config: Any) -> Any:
     with suppress(Exception):  # the user's code can raise anything, and the trainer checks the real schedule
         return config.lr_scheduler.build(optimizers=[optimizer], training_steps=config.training.steps)
     return None
+
+
+# JOINED own_loader
+# Let islands read different data from the user's own loader, and recognize islands that do not.
+
+
+class FoldedData(RankData):
+    """Builds the user's loader as rank ``island * count + n`` of ``islands * count``, for each n that this rank reads.
+
+    Every island has the same ``count`` of parts, whatever its size. Parts that followed each island's own ranks would
+    overlap between unequal islands, and could not be resumed on other ranks.
+    """
+
+    def __init__(self, count: int, island: int, islands: int) -> None:
+        """Raises UserError if the island has no part."""
+        if island >= islands:
+            raise UserError(
+                f"island.id: data.loader_ranks splits the data among islands 0 to {islands - 1}, so island {island} "
+                "would repeat their samples; raise semi_sync.num_islands"
+            )
+        self._count = count
+        self._island = island
+        self._islands = islands
+
+    def intercept(self, config: Any) -> Any:
+        """Return a copy of a loader's config whose ``build`` opens the parts, so that the trainer has no other loader."""
+        kind = type(config)
+
+        def build(own: Any, **arguments: Any) -> Any:
+            return self._open(lambda **place: kind.build(own, **arguments | place), arguments)
+
+        return derive(config, type(kind.__name__, (kind,), {"__slots__": (), "build": build}))
+
+    def _open(self, build: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+        reader = Reader(
+            rank=arguments["dp_rank"],
+            ranks=arguments["dp_world_size"],
+            island=self._island,
+            islands=self._islands,
+        )
+        self._reader = reader
+        self._parts = []
+        for number in range(reader.rank % self._count, self._count, reader.ranks):
+            place = {
+                "dp_rank": self._island * self._count + number,
+                "dp_world_size": self._islands * self._count,
+            }
+            loader = build(**place)
+            outlast_signals(loader)
+            self._parts.append((loader, _PartState(loader, number, self._count, place)))
+        return self._parts[0][0] if reader.ranks == self._count else self
+
+    def keep_parts(self, keys: Iterable[str]) -> bool:
+        """Return whether the checkpoint that has these flat keys has a position for each part."""
+        stored = {key for key in keys if key.startswith(f"{DATALOADER}.")}
+        wanted = {f"{DATALOADER}.{name}" for name in ("world_size", *map(_key, range(self._count)))}
+        return stored == wanted
+
+    def _workers(self) -> int:
+        return int(getattr(self._parts[0][0], "num_workers", 0))
+
+
+class _PartState:
+    """One part's state under a key of its own. A checkpoint keeps one value of a key that several ranks have."""
+
+    def __init__(self, loader: Any, number: int, count: int, place: dict[str, int]) -> None:
+        self._loader = loader
+        self._key = _key(number)
+        self._count = count
+        self._place = place
+        self.is_restored = False
+
+    def state_dict(self) -> dict[str, Any]:
+        state = {"place": self._place, "loader": self._loader.state_dict()}
+        return {"world_size": self._count, self._key: pickle.dumps(state)}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        state = pickle.loads(state_dict[self._key])  # noqa: S301  (DCP unpickles the same file)
+        if isinstance(state, dict) and state.get("place") == self._place:
+            self._loader.load_state_dict(state["loader"])
+            self.is_restored = True
+
+
+def _key(number: int) -> str:
+    return f"dp_rank_{number}"
+
+
+def ending_together(
+    batches: Iterator[Any], per_step: int, on_any_rank: Callable[[bool], bool]
+) -> Iterator[Any]:
+    """Yield the batches until a rank has too few for a step. Otherwise the others would wait for that rank in the step."""
+    while True:
+        drawn = []
+        with suppress(DataloaderExhaustedError):
+            drawn = list(islice(batches, per_step))
+        if on_any_rank(len(drawn) < per_step):
+            raise DataloaderExhaustedError
+        yield from drawn
+
+
+def first_digest(batch: Any, seq_len: int) -> str:
+    """Return a hash of a batch's first sequence. It is "" if there is no batch, or its format is unknown."""
+    with suppress(AttributeError, LookupError, TypeError):
+        inputs = batch.as_input_dict() if hasattr(batch, "as_input_dict") else batch[0]
+        return xxhash.xxh3_64_hexdigest(repr(inputs["input"].flatten()[:seq_len].tolist()).encode())
+    return ""
+
+
+# JOINED own_optimizer
+# Make sure, before an island joins, that the user's optimizer continues from the parameters that a sync writes.
+
+REFERENCE = "docs/reference/own-code.md#optimizers-that-keep-weights"
+MAX_FULL_SIZE = 2**27
+"""The most elements on a rank for which two full-size stand-ins are tried. With their state, they take about 6 GB."""
+
+
+def checked_masters(trainer: Trainer, group: IslandGroup) -> MasterCopies:
+    """Return the master copies of the trainer's optimizers. Call on all ranks.
+
+    Raises:
+        UserError: An optimizer would undo the method's syncs even if those copies are moved.
+    """
+    if not group.any(_is_own(trainer.optimizers)):
+        return MasterCopies()
+    outcome = _run_trial(trainer, group, moves_masters=False)
+    # An optimizer that passes is left alone, although it may keep the weights for an average or a step size.
+    if outcome and group.any(bool(outcome.restoring)):
+        outcome = _run_trial(trainer, group, moves_masters=True)
+    if outcome is None:
+        return MasterCopies()
+    parameters = list(model_parameters(trainer.model_parts))
+    own = {_class_name(trainer.optimizers, parameters[number]) for number in outcome.restoring[:1]}
+    names = sorted(set().union(*group.all_gather(own)))
+    # The other methods never write the parameters without the optimizer's state.
+    if names and trainer.config.semi_sync.traits.has_slots:
+        raise UserError(
+            f"job.base: the optimizer {names[0]} returns to earlier weights after the parameters are written, so it "
+            "would undo every sync; use an optimizer that steps from the parameters or from a master copy of each, "
+            f'and not from averaged or slow weights, or set semi_sync.method = "sync" ({REFERENCE})'
+        )
+    if outcome.masters and group.is_gateway:
+        logger.info("note: the optimizer keeps master copies of the parameters, and each sync moves them too")
+    return MasterCopies(trainer.optimizers, parameters, outcome.masters)
+
+
+def state_renewal(trainer: Trainer) -> Callable[[], None] | None:
+    """Return a function that restores the state which the optimizers' constructors create, or None if they create none.
+
+    Such an optimizer cannot step with an empty state, as after a rollback. Call before loading a checkpoint.
+    """
+    if not any(optimizer.state for optimizer in trainer.optimizers.optimizers):
+        return None
+
+    def renew() -> None:
+        with _unnoticed(trainer.device):
+            fresh = _build(trainer, trainer.model_parts)
+        for optimizer, source in zip(trainer.optimizers.optimizers, fresh.optimizers, strict=True):
+            # The two differ in their parameters if those are master copies.
+            for parameter, twin in zip(_updated(optimizer), _updated(source), strict=True):
+                if twin in source.state:
+                    optimizer.state[parameter] = source.state.pop(twin)
+
+    return renew
+
+
+def _updated(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _is_own(container: Any) -> bool:
+    kinds = [type(container), *map(type, container.optimizers)]
+    return any(not each.__module__.startswith("torch.") for kind in kinds for each in own_classes(kind))
+
+
+def _run_trial(trainer: Trainer, group: IslandGroup, *, moves_masters: bool) -> Outcome | None:
+    """Try small stand-ins, and then full-size ones for an optimizer that depends on the shapes. None if both fail."""
+    numel = sum(local_part(parameter).numel() for parameter in model_parameters(trainer.model_parts))
+    is_large = group.any(numel > MAX_FULL_SIZE)
+    problem = ""
+    for is_small in (True,) if is_large else (True, False):
+        outcome = None
+        try:
+            with _unnoticed(trainer.device):
+                outcome = try_write(
+                    partial(_build, trainer),
+                    trainer.model_parts,
+                    is_small=is_small,
+                    moves_masters=moves_masters,
+                )
+        except Exception as error:  # noqa: BLE001  (the user's code can raise anything)
+            problem = f"{type(error).__name__}: {error}"
+        if not is_small:
+            gc.collect()  # TorchTitan has turned the automatic collection off
+        if not group.any(outcome is None):
+            return outcome
+    problem = next(filter(None, group.all_gather(problem)))
+    if group.is_gateway:
+        logger.warning(
+            "job.base: the optimizer fails on a stand-in for the model (%s), so the island cannot tell whether it "
+            "keeps weights of its own, which would undo every sync (%s)",
+            problem,
+            REFERENCE,
+        )
+    return None
+
+
+def _build(trainer: Trainer, model_parts: list[nn.Module]) -> Any:
+    arguments = {DIMS: trainer.parallel_dims} if V04 else {}
+    return trainer.config.optimizer.build(model_parts=model_parts, **arguments)
+
+
+@contextmanager
+def _unnoticed(device: torch.device) -> Iterator[None]:
+    """Keep a second optimizer out of the log and of the compiler's caches, and restore the random numbers."""
+    level = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        with (
+            torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type),
+            torch.compiler.set_stance("force_eager"),
+        ):
+            yield
+    finally:
+        logging.disable(level)
+
+
+def _class_name(container: Any, parameter: torch.Tensor) -> str:
+    """Name the user's class that updates a parameter. That is the container's if the optimizer is PyTorch's."""
+    for optimizer in container.optimizers:
+        is_updated = any(each is parameter for each in _updated(optimizer))
+        if is_updated and not type(optimizer).__module__.startswith("torch."):
+            return type(optimizer).__name__
+    return type(container).__name__
+
+
+# JOINED own_changes
+# Name what an island wraps, replaces or changes in the config of the user's function.
+
+
+def change_notes(run: RunConfig, config: Any) -> list[Finding]:
+    """Compare an island's trainer config with what the function of job.base has returned."""
+    base = inspected_base(run)
+    wrapped = []
+    values = []
+    found = []
+    for path, theirs, ours in _differences(base.original if V04 else base, config, ""):
+        if not (is_dataclass(theirs) and is_dataclass(ours)):
+            values.append(path)
+        elif isinstance(ours, type(theirs)):
+            wrapped.append(f"{path or 'the trainer'} ({_name(theirs)})")
+        else:
+            message = f"job.base: {path} is {_name(ours)} instead of the function's {_name(theirs)}"
+            found.append(Finding(message, severity="warning" if is_own(theirs) else "note"))
+    for subject, names in (
+        ("the island adds its behaviour to", wrapped),
+        ("the file or the plug-in changes", values),
+    ):
+        if names:
+            found.append(Finding(f"job.base: {subject} {', '.join(dict.fromkeys(names))}", severity="note"))
+    return list(dict.fromkeys(found))
+
+
+def _differences(theirs: Any, ours: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the dotted path and both values of each difference in type or value. Items of a list share its path."""
+    if is_dataclass(theirs) and isinstance(ours, type(theirs)):
+        if type(ours) is not type(theirs):
+            yield path, theirs, ours
+        for name in (field.name for field in fields(theirs)):
+            below = f"{path}.{name}".lstrip(".")
+            yield from _differences(getattr(theirs, name, None), getattr(ours, name, None), below)
+    elif isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
+        for one, other in zip(theirs, ours, strict=True):
+            yield from _differences(one, other, path)
+    elif _text(theirs) != _text(ours):
+        yield path, theirs, ours
+
+
+def _text(value: Any) -> str:
+    """Describe a value without addresses, since each call of the function makes its own closures."""
+    return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
+
+
+def _name(config: Any) -> str:
+    return class_of(config).__name__

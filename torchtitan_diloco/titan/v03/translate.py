@@ -1,6 +1,6 @@
 """From our configuration to TorchTitan 0.3's."""
 
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from torchtitan.components.checkpointer import CheckpointManager
@@ -19,14 +19,13 @@ from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLo
 from torchtitan.tools.profiler import Profiler
 
 from torchtitan_diloco.config.schema import run
+from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file, chat_files, open_conversations
-from torchtitan_diloco.titan.errors import refused_by_torchtitan
+from torchtitan_diloco.island.muon import Muon, split_group
 from torchtitan_diloco.titan.generate_catalog import values_of
 from torchtitan_diloco.titan.optimizers import GroupedOptimizers, container_options
-from torchtitan_diloco.titan.own_code.classes import class_of, is_own
-from torchtitan_diloco.titan.own_code.own_values import HYPERPARAMETERS, reads_own_data
+from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, class_of, is_own, reads_own_data
 from torchtitan_diloco.titan.sections import (
     adam_arguments,
     changed_keys,
@@ -34,13 +33,41 @@ from torchtitan_diloco.titan.sections import (
     initial_load,
     kept_class,
     optimizer_changes,
+    refused_by_torchtitan,
     require_dataset,
     require_one_group,
     require_places,
     with_values,
 )
 from torchtitan_diloco.titan.v03.chat import ChatLoader
-from torchtitan_diloco.titan.v03.muon import MuonOptimizers
+
+# JOINED muon
+# Muon for the matrices of the transformer layers and AdamW for the rest, as in MuLoCo (arXiv:2505.23725).
+
+
+class MuonOptimizers(GroupedOptimizers):
+    """Split each parameter group, configured with AdamW's arguments, between the two optimizers."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(GroupedOptimizers.Config):
+        """No further fields."""
+
+    @staticmethod
+    def _resolve_optimizer_factory(name: str) -> Any:
+        return Muon if name == "Muon" else OptimizersContainer._resolve_optimizer_factory(name)
+
+    @staticmethod
+    def _build_param_groups(*arguments: Any) -> tuple[dict[str, list[Any]], dict[str, list[str]]]:
+        groups, patterns = OptimizersContainer._build_param_groups(*arguments)
+        for group, pattern in zip(groups.pop("Muon"), patterns.pop("Muon"), strict=True):
+            dimensions = {name: p.ndim for name, p in zip(group["param_names"], group["params"], strict=True)}
+            for optimizer, members in split_group(group, dimensions).items():
+                groups[optimizer].append(members)
+                patterns[optimizer].append(pattern)
+        return groups, patterns
+
+
+# JOINED translate
 
 
 def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], given: dict[str, Any]) -> None:

@@ -17,13 +17,14 @@ from torchtitan.distributed import activation_remat, context_parallel
 from torchtitan.models.common.decoder import Decoder
 
 from torchtitan_diloco.config.schema.fields import keys, sections
+from torchtitan_diloco.config.schema.ranges import text_models
 from torchtitan_diloco.config.schema.run import ParallelismConfig
-from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.own_code.classes import is_own
-from torchtitan_diloco.titan.own_code.own_values import HYPERPARAMETERS, validator_values
-from torchtitan_diloco.titan.v04 import differences, hash_routing
+from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, is_own, validator_values
+from torchtitan_diloco.titan.v04 import differences
+from torchtitan_diloco.titan.v04 import model as hash_routing
 from torchtitan_diloco.titan.v04.model import (
+    DISPATCHERS,
     ModelSpec,
     configs_in,
     restore_flavor,
@@ -31,7 +32,6 @@ from torchtitan_diloco.titan.v04.model import (
     sharding_options,
 )
 from torchtitan_diloco.titan.v04.optim import implementation_of, optimizer_values
-from torchtitan_diloco.titan.v04.transforms import DISPATCHERS
 
 BALANCERS = {
     "headtail": context_parallel.HeadTailCPLoadBalancer,

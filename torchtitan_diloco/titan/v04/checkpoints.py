@@ -1,16 +1,126 @@
 """TorchTitan 0.4's checkpoint manager with the hooks and the stored keys of 0.3's."""
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 import torch
+from torch import nn
+from torch.distributed.checkpoint.stateful import Stateful
+from torch.distributed.tensor import DTensor, Replicate, Shard
 from torchtitan.components import checkpointer
 from torchtitan.components.checkpointer import MODEL, OPTIMIZER
 
+from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout
 from torchtitan_diloco.store.dcp_metadata import has_stacked_projections
-from torchtitan_diloco.titan.v04.stored_state import StoredFormat, StoredState
+from torchtitan_diloco.titan.checkpoint.fused_weights import qkv_modules
+
+# JOINED stored_state
+# Convert the model's and the optimizer's state dicts to and from the keys that TorchTitan 0.3 saves.
+
+State = dict[str, Any]
+
+
+class StoredFormat:
+    """The conversion for one model. Its methods are collective if the tensors are sharded."""
+
+    def __init__(self, model_parts: Sequence[nn.Module]) -> None:
+        self._tensors: dict[str, list[CanonicalTensor]] = defaultdict(list)
+        for tensor in canonical_layout(model_parts):
+            self._tensors[tensor.source_name].append(tensor)
+        # The rows of each projection for one key/value head. The optimizer's state stays fused.
+        self._qkv = {
+            f"{name}.wqkv.{kind}": {
+                f"{name}.{projection}.{kind}": heads * module.head_dim
+                for projection, heads in (("wq", module.heads_per_kv), ("wk", 1), ("wv", 1))
+            }
+            for name, module in qkv_modules(model_parts)
+            for kind in ("weight", "bias")
+        }
+
+    @torch.no_grad()
+    def store(self, native: State) -> State:
+        """Return the stored form of a state dict, or of a part of one."""
+        stored: State = {}
+        for key, value in native.items():
+            if rows := self._qkv.get(key):
+                parts = _whole(value).unflatten(0, (-1, sum(rows.values()))).split(list(rows.values()), 1)
+                stored |= {
+                    name: _sharded(part.flatten(0, 1).contiguous())
+                    for name, part in zip(rows, parts, strict=True)
+                }
+                continue
+            for name, tensor in self._entries(key, value).items():
+                stored[name] = tensor.of(value) if tensor else value
+        # 0.3 requires this option of Adam, which 0.4 does not save.
+        return stored | {
+            key.removesuffix("amsgrad") + "capturable": False for key in stored if key.endswith(".amsgrad")
+        }
+
+    @torch.no_grad()
+    def restore(self, stored: State, native: State) -> State:
+        """Return ``native`` with the values of ``stored``. Overwrites its fused tensors in place."""
+        restored = dict(native)
+        for key, value in native.items():
+            if rows := self._qkv.get(key):
+                parts = [_whole(stored[name]).unflatten(0, (-1, count)) for name, count in rows.items()]
+                fused: Any = torch.cat(parts, 1).flatten(0, 1)
+                value.copy_(
+                    fused.redistribute(placements=value.placements) if isinstance(value, DTensor) else fused
+                )
+                continue
+            for name, tensor in self._entries(key, value).items():
+                if tensor:
+                    tensor.write(value, stored[name])
+                else:
+                    restored[key] = stored[name]
+        return restored
+
+    def _entries(self, key: str, value: Any) -> dict[str, CanonicalTensor | None]:
+        """Return the stored keys of an entry, each with its part of ``value``, or None for all of it."""
+        of_optimizer = key.startswith(("state.", "param_groups."))
+        name = key.partition(".")[2].rpartition(".")[0] if of_optimizer else key
+        shape = getattr(value, "shape", None)
+        return {
+            key.replace(name, tensor.name): tensor
+            if tensor.stacked is not None and shape == tensor.source.shape
+            else None
+            for tensor in self._tensors.get(name, ())
+        } or {key: None}
+
+
+class StoredState(Stateful):
+    """Presents the model or the optimizers to DCP in the stored format."""
+
+    def __init__(self, native: Any, form: StoredFormat) -> None:
+        self.native, self._format = native, form
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.native, name)
+
+    def state_dict(self) -> State:
+        return self._format.store(self.native.state_dict())
+
+    def load_state_dict(self, state_dict: State) -> None:
+        self.native.load_state_dict(self._format.restore(state_dict, self.native.state_dict()))
+
+
+def _whole(tensor: torch.Tensor) -> torch.Tensor:
+    if isinstance(tensor, DTensor):
+        return tensor.redistribute(placements=[Replicate()] * tensor.device_mesh.ndim)
+    return tensor
+
+
+def _sharded(tensor: torch.Tensor) -> torch.Tensor:
+    """Shard a replicated matrix again, so that only one layer is unsharded at a time."""
+    if isinstance(tensor, DTensor) and tensor.ndim == 2:
+        return tensor.redistribute(placements=[Shard(1)] * tensor.device_mesh.ndim)
+    return tensor
+
+
+# JOINED checkpoints
 
 
 class CheckpointManager(checkpointer.CheckpointManager):

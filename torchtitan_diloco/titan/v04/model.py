@@ -2,22 +2,74 @@
 
 import importlib
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import torch
+import xxhash
+from torch import nn
+from torchtitan.config import transform
+from torchtitan.config.override import derive
 from torchtitan.config.parallelism import ParallelismConfig
-from torchtitan.models.common import RMSNorm
+from torchtitan.models.common import RMSNorm, attention
 from torchtitan.models.common.activation import Softmax
+from torchtitan.models.common.attention import cp_attention, cp_mla
+from torchtitan.models.common.attention.mla import MLAAttention
 from torchtitan.models.common.feed_forward import DenseFeedForward
-from torchtitan.models.common.moe import MoE, RoutedExperts
+from torchtitan.models.common.moe import MoE, RoundRobinTokenChoiceTopKRouter, RoutedExperts, token_dispatcher
 from torchtitan.models.common.rope import RoPE
+from torchtitan.models.deepseek_v4.moe import DeepSeekV4Router
 
 from torchtitan_diloco.config.schema import run
-from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
-from torchtitan_diloco.titan.v04 import differences, hash_routing
+from torchtitan_diloco.config.schema.ranges import TEXT_MODELS
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.staging import local
+from torchtitan_diloco.island.tensors import modules_of_type
+from torchtitan_diloco.outer.spec import HASH_ROUTING
+from torchtitan_diloco.titan.sections import refused_by_torchtitan
+from torchtitan_diloco.titan.v04 import differences
+
+# JOINED hash_routing
+# DeepSeek V4's hash routing. Its tables of integers are never exchanged, so all islands must have the same ones.
+
+
+class SeededRouter(DeepSeekV4Router):
+    """Draws its table on the CPU from the layer's number, where TorchTitan uses the island's seed and device."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(DeepSeekV4Router.Config):
+        """TorchTitan's own fields."""
+
+    def _init_self_buffers(self, *, buffer_device: torch.device | None = None) -> None:
+        super()._init_self_buffers(buffer_device=buffer_device)
+        if self.hash:
+            generator = torch.Generator().manual_seed(self.layer_id)
+            for rows in self.tid2eid.split(8192):
+                scores = torch.rand(
+                    len(rows), self.num_experts, generator=generator, dtype=torch.float64, device="cpu"
+                )
+                rows.copy_(scores.topk(self.top_k).indices)
+
+
+def seed_tables(model: Any) -> None:
+    """Replace the routers in a model's config."""
+    for _, moe, *_ in model.traverse(MoE.Config, recurse=True):
+        if type(moe.router) is DeepSeekV4Router.Config:
+            moe.router = derive(moe.router, SeededRouter.Config)
+
+
+def agreement(model_parts: Iterable[nn.Module]) -> dict[str, str]:
+    """Return a checksum of the tables for islands to compare, or nothing if the model has none."""
+    tables = [router.tid2eid for router in modules_of_type(model_parts, DeepSeekV4Router) if router.hash]
+    data = b"".join(local(table).cpu().numpy().tobytes() for table in tables)
+    return {HASH_ROUTING: xxhash.xxh3_64_hexdigest(data)} if tables else {}
+
+
+# JOINED model
 
 
 @dataclass(slots=True)
@@ -68,7 +120,7 @@ def configs_in(model: Any, kind: Any) -> list[Any]:
 
 def restore_flavor(spec: ModelSpec) -> None:
     """Undo later changes to a family that 0.3 has too, and make hash routing the same on all islands."""
-    hash_routing.seed_tables(spec.model)
+    seed_tables(spec.model)
     if spec.name not in TEXT_MODELS:
         return
     for moe in configs_in(spec, MoE):
@@ -103,3 +155,68 @@ def set_context_length(model: Any, length: int) -> None:
     """Size the model's RoPE caches for sequences of ``length`` tokens."""
     for config in (model, *configs_in(model, RoPE)):
         config.max_context_length = length
+
+
+# JOINED transforms
+# Apply the settings that TorchTitan 0.4 expresses in the model's config.
+
+DISPATCHERS = {
+    "deepep": token_dispatcher.DeepEPTokenDispatcher,
+    "hybridep": token_dispatcher.HybridEPTokenDispatcher,
+}
+
+_CONTEXT_PARALLEL = {
+    attention.FlexInnerAttention: cp_attention.AllGatherKVFlexInnerAttention,
+    attention.SlidingWindowFlexInnerAttention: cp_attention.AllGatherKVSlidingWindowFlexInnerAttention,
+    attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,
+    MLAAttention: cp_mla.AllGatherKVMLAFlexAttention,
+    **differences.WINDOWED_ATTENTION,
+}
+
+
+def converters(config: RunConfig) -> list[Any]:
+    """Configs of TorchTitan's model converters, in the order of model.converters."""
+    experts = config.quantize.grouped_mm.mx
+    made = {
+        "quantize.linear.mx": differences.DenseMXFP8(fqns=list(config.quantize.linear.mx.fqns)),
+        "quantize.grouped_mm.mx": differences.GroupedMXFP8(
+            recipe_name=experts.recipe_name, pad_multiple=experts.pad_multiple
+        ),
+    }
+    return [made[name] for name in config.model.converters]
+
+
+def apply_settings(model: Any, config: RunConfig, microbatch_tokens: int) -> None:
+    """Set the context length, compilation, routing and communication of ``model``. Raises UserError."""
+    p, compiled = config.parallelism, config.compile.components if config.compile.enable else []
+    if config.training.seq_len > model.max_context_length:
+        raise UserError(
+            f"training.seq_len: exceeds the model's context length; set it to at most {model.max_context_length}"
+        )
+    set_context_length(model, config.training.seq_len)
+    regions = attrgetter(differences.COMPILED_REGIONS)(model)
+    regions = [region for region in regions if ("loss" if region == "loss" else "model") in compiled]
+    differences.assign(model, differences.COMPILED_REGIONS, regions)
+    if config.debug.moe_force_load_balance:
+        for moe in configs_in(model, MoE):
+            moe.router = derive(moe.router, RoundRobinTokenChoiceTopKRouter.Config)
+    transforms = []
+    if p.context_parallel_degree > 1 and not configs_in(model, cp_attention.CPInnerAttention):
+        transforms.append(transform.ContextParallelTransform(inner_attention_map=_CONTEXT_PARALLEL))
+    if p.enable_async_tensor_parallel:
+        transforms.append(
+            transform.AsyncTensorParallelTransform(
+                enable_sequence_parallel=p.enable_sequence_parallel, disable_inplace_wgrad_accum=True
+            )
+        )
+    if dispatcher := DISPATCHERS.get(p.expert_parallel_comm_backend):
+        tokens = microbatch_tokens // (p.context_parallel_degree * p.tensor_parallel_degree)
+        of_base = configs_in(model, dispatcher)
+        for existing in of_base:
+            existing.num_max_tokens_per_rank = tokens
+        if not of_base:
+            transforms.append(
+                transform.TokenDispatcherTransform(dispatcher=dispatcher, num_max_tokens_per_rank=tokens)
+            )
+    with refused_by_torchtitan("parallelism"):
+        transform.transform_model_config_(model, transforms)

@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.run import OptimizerConfig
 from torchtitan_diloco.island import muon
 from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout
 from torchtitan_diloco.titan.optimizers import GroupedOptimizers
-from torchtitan_diloco.titan.own_code.own_values import hyperparameter_values
+from torchtitan_diloco.titan.own_code.classes import hyperparameter_values
 
 
 class Optim(optim.Optim):

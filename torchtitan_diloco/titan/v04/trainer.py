@@ -1,22 +1,145 @@
 """TorchTitan 0.4's trainer with the attributes and hooks of 0.3's."""
 
-from collections.abc import Callable, Iterable, Iterator
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch import nn
 from torchtitan import trainer
+from torchtitan.components import validator
+from torchtitan.components.data import loader
+from torchtitan.components.data.types import TokenizedTrainingMicrobatch, TrainingMicrobatch
+from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.tensors import modules_of_type
-from torchtitan_diloco.titan.v04 import differences, hash_routing
-from torchtitan_diloco.titan.v04.batches import as_microbatch
+from torchtitan_diloco.titan.loaders.partition import Batch, Reader
+from torchtitan_diloco.titan.v04 import differences, model
 from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
+from torchtitan_diloco.titan.v04.differences import GRAPH, Metrics, get_mtp_token_counts
 from torchtitan_diloco.titan.v04.differences import alias as _alias
+from torchtitan_diloco.titan.v04.grain_loader import NoDocuments, build_loader
 from torchtitan_diloco.titan.v04.model import ModelSpec
-from torchtitan_diloco.titan.v04.validator import Validator
 from torchtitan_diloco.util.versions import needs_03
+
+# JOINED batches
+# Convert between our batches of sequences and TorchTitan 0.4's flat microbatches.
+
+
+class BaseDataLoader(loader.BaseDataLoader):
+    """A loader that is built with ``seq_len`` and ``local_batch_size``, and yields batches of sequences."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(loader.BaseDataLoader.Config):
+        repeat: bool = True
+        """Set by TorchTitan's validator."""
+
+        def build(self, **arguments: Any) -> Any:
+            return loader.BaseDataLoader.Config.build(self, **in_sequences(arguments))
+
+
+def in_sequences(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Convert a loader's arguments from tokens to sequences."""
+    if "seq_len" in arguments:
+        return arguments
+    others = {
+        name: value for name, value in arguments.items() if name not in ("vision_processor", "dp_ranks")
+    }
+    length, tokens = others.pop("max_context_length"), others.pop("num_tokens_per_microbatch")
+    return others | {"seq_len": length, "local_batch_size": tokens // length}
+
+
+def as_microbatch(batch: Any, mtp_layers: int = 0) -> Any:
+    """Concatenate the sequences of a batch. Each starts at position 0, so attention does not cross them."""
+    if isinstance(batch, TrainingMicrobatch):
+        return batch
+    inputs, labels = {name: tensor.flatten() for name, tensor in batch[0].items()}, batch[1].flatten()
+    padding = inputs.setdefault("padding_mask", torch.zeros_like(labels, dtype=torch.bool))
+    targets, routed = get_mtp_token_counts(
+        target_mask=labels != IGNORE_INDEX,
+        positions=inputs["positions"],
+        padding_mask=padding,
+        num_mtp_layers=mtp_layers,
+    )
+    return TokenizedTrainingMicrobatch(
+        **inputs,
+        labels=labels,
+        loss_token_counts=targets if mtp_layers else targets[0],
+        routing_token_counts=routed,
+    )
+
+
+def as_batch(microbatch: Any, seq_len: int) -> Batch:
+    """The inverse of `as_microbatch`."""
+    if isinstance(microbatch, tuple):
+        return microbatch
+    inputs = {name: tensor.view(-1, seq_len) for name, tensor in microbatch.as_input_dict().items()}
+    return inputs, inputs.pop("labels")
+
+
+# JOINED validator
+# TorchTitan 0.4's validator with the interface of 0.3's.
+
+
+class Validator(validator.Validator):
+    """Can be disabled, and reads batches of sequences from ``dl_config``."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(validator.Validator.Config):
+        enable: bool = False
+
+    dl_config: Any
+
+    def __init__(self, config: Config, *, dp_world_size: int, **arguments: Any) -> None:
+        # TorchTitan refuses a finite pass on several ranks, which `even_batches` makes safe.
+        # Validation is not captured, because a graph needs batches of one size and a source's last one may be smaller.
+        super().__init__(config, dp_world_size=1, **arguments | {f"{GRAPH}_enabled": False})
+        self.dp_world_size = dp_world_size
+        self.parallel_dims = dims = self.parallelism_context
+        microbatches = self.parallelism.num_pp_microbatches if dims.pp_enabled else 1
+        self.local_batch_size = microbatches * self.num_tokens_per_microbatch // self.seq_len
+        self._source, self.dl_config = self.dl_config, SimpleNamespace(build=self._read)
+
+    def should_validate(self, step: int) -> bool:
+        return self.config.enable and super().should_validate(step)
+
+    def validate(self, model_parts: Sequence[nn.Module], step: int) -> None:
+        batches = self.dl_config
+
+        def build(**arguments: Any) -> Iterator[Any]:
+            for batch in batches.build(**in_sequences(arguments)):
+                yield as_microbatch(batch, self._source.num_mtp_layers)
+
+        self.dl_config = SimpleNamespace(build=build, max_num_documents=self._source.max_num_documents)
+        try:
+            super().validate(model_parts, step)
+        finally:
+            self.dl_config = batches
+
+    def _read(self, *, dp_rank: int, dp_world_size: int, local_batch_size: int, **_: Any) -> Iterator[Batch]:
+        reader = Reader(rank=dp_rank, ranks=dp_world_size)
+        try:
+            loader, _sizes = build_loader(
+                self._source,
+                reader,
+                "validation",
+                self.tokenizer,
+                self.seq_len,
+                local_batch_size * self.seq_len,
+            )
+        except NoDocuments:
+            return
+        with closing(loader):
+            for microbatch in loader:
+                yield as_batch(microbatch, self.seq_len)
+
+
+# JOINED trainer
 
 
 @dataclass(kw_only=True, slots=True)
@@ -38,7 +161,7 @@ class Engine(TrainingEngine):
     def load_checkpoint(self) -> bool:
         loaded: bool = super().load_checkpoint()
         if hasattr(self.config, "agreement"):  # of an island
-            self.config.agreement |= hash_routing.agreement(self.model_parts)
+            self.config.agreement |= model.agreement(self.model_parts)
         return loaded
 
 
@@ -131,3 +254,32 @@ class Trainer(trainer.Trainer):
             super().train()
         finally:
             self.__dict__["train_step"] = train_step
+
+
+# JOINED metrics
+# TorchTitan 0.4's metrics, for a step counter that can jump.
+
+
+class MetricsProcessor(Metrics):
+    """Starts a new window after each log, and stops training at a non-finite loss as 0.3 does (see `optim.Optim`)."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Metrics.Config):
+        """TorchTitan's own fields."""
+
+    step_last_log: int | None
+
+    @property
+    def parallel_dims(self) -> Any:
+        return self.parallelism_context
+
+    def log(self, step: int, global_avg_loss: float, *arguments: Any, **named: Any) -> None:
+        if not math.isfinite(global_avg_loss):
+            raise RuntimeError(f"Loss is not finite ({global_avg_loss}) at step {step}")
+        self.step_last_log = min(self.step_last_log or 0, step - 1)  # a heal may repeat a step
+        super().log(step, global_avg_loss, *arguments, **named)
+        self.reset()
+
+    def log_validation(self, *arguments: Any, **named: Any) -> None:
+        super().log_validation(*arguments, **named)
+        self.reset()

@@ -13,13 +13,11 @@ from torchtitan.observability.profiler import Profiler
 from torchtitan.tools.garbage_collector import GarbageCollector
 
 from torchtitan_diloco.config.schema import run
-from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.optimizers import GroupedOptimizers, container_options
-from torchtitan_diloco.titan.own_code.classes import beneath, class_of, is_own, overridden
-from torchtitan_diloco.titan.own_code.own_values import reads_own_data
+from torchtitan_diloco.titan.own_code.classes import beneath, class_of, is_own, overridden, reads_own_data
 from torchtitan_diloco.titan.sections import (
     adam_arguments,
     changed_keys,
@@ -27,19 +25,16 @@ from torchtitan_diloco.titan.sections import (
     initial_load,
     kept_class,
     optimizer_changes,
+    refused_by_torchtitan,
     require_dataset,
     require_one_group,
 )
 from torchtitan_diloco.titan.v04 import differences, optim
 from torchtitan_diloco.titan.v04.bases import BALANCERS, remat_mode, values_of
-from torchtitan_diloco.titan.v04.chat import chat_loader
 from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
-from torchtitan_diloco.titan.v04.grain_loader import datasets_of, map_datasets, text_loader
-from torchtitan_diloco.titan.v04.metrics import MetricsProcessor
-from torchtitan_diloco.titan.v04.model import configs_in
-from torchtitan_diloco.titan.v04.trainer import TrainingConfig
-from torchtitan_diloco.titan.v04.transforms import apply_settings
-from torchtitan_diloco.titan.v04.validator import Validator
+from torchtitan_diloco.titan.v04.grain_loader import chat_loader, datasets_of, map_datasets, text_loader
+from torchtitan_diloco.titan.v04.model import apply_settings, configs_in
+from torchtitan_diloco.titan.v04.trainer import MetricsProcessor, TrainingConfig, Validator
 from torchtitan_diloco.util.versions import needs_03
 
 

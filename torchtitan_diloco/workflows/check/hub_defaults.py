@@ -5,11 +5,11 @@ from contextlib import suppress
 from dataclasses import replace
 
 from torchtitan_diloco.config.load import Resolved, load_again
-from torchtitan_diloco.config.parsing.islands import island_configs
+from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.outer.spec import RunDefaults, Source
 
 
 def can_ask(config: RunConfig) -> bool:
@@ -31,7 +31,7 @@ def with_defaults_of_hub(resolved: Resolved, *, needs_token: bool = True) -> Res
         config = config or resolved.config
     if config is None or resolved.defaults.source is Source.RUN:
         return resolved
-    from torchtitan_diloco.net.run_terms import fetch_terms  # slow: imports an HTTP client
+    from torchtitan_diloco.net.hub_commands import fetch_terms  # slow: imports an HTTP client
 
     theirs = RunDefaults()
     with suppress(ConnectionError, UserError, KeyError):  # the checks report a hub that does not answer

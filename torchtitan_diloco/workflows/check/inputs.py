@@ -8,11 +8,11 @@ from pathlib import Path
 
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.parsing.expansion import Unexpanded, island_paths, unexpanded
-from torchtitan_diloco.config.parsing.islands import island_configs
-from torchtitan_diloco.config.schema.own_tokenizer import lacks_tokenizer_files
+from torchtitan_diloco.config.parsing.reader import island_configs
+from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
-from torchtitan_diloco.config.validation.held_out import HOLD_OUT, NOT_HELD_OUT
+from torchtitan_diloco.config.validation.warnings import HOLD_OUT, NOT_HELD_OUT
 from torchtitan_diloco.data.divided.index import PARTS, is_divided, part_folder
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest, verify_sizes
 from torchtitan_diloco.data.reading.corpus_size import require_batch

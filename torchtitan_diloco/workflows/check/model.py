@@ -3,13 +3,13 @@
 import json
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from torchtitan_diloco.config.schema.catalog import flavor_shape
-from torchtitan_diloco.config.schema.own_tokenizer import own_tokenizer
+from torchtitan_diloco.config.schema.catalog import flavor_shape, own_tokenizer
+from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.shape import Shape, configured_shape
-from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.schema.titan import Shape, configured_shape
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.config.validation.param_groups import group_findings
 from torchtitan_diloco.errors import Finding, UserError
@@ -18,6 +18,8 @@ from torchtitan_diloco.workflows.plan.model_size import approximate_shape, known
 
 if TYPE_CHECKING:
     from torchtitan_diloco.workflows.export.model import BlankModel
+
+# JOINED model
 
 
 class ModelFacts:
@@ -162,3 +164,44 @@ def _tokenizer_size(path: str) -> int:
         return max([len(document["model"]["vocab"]), *added])
     except (UserError, OSError, ValueError, LookupError, TypeError, AttributeError):
         return 0
+
+
+# JOINED hf_export
+# Try the Hugging Face export of a run before it trains. That needs no weights.
+
+SETTING = "job.require_hf_export"
+
+
+def is_worth_importing(config: RunConfig, model: ModelFacts, is_queued: bool) -> bool:
+    """Return whether the check justifies the seconds that importing torch and ``transformers`` takes."""
+    try:
+        if (shape := model.shape()) and shape.experts:
+            return True
+        tokenizer_folder(config.model.hf_assets_path)
+    except UserError:  # other checks report it, or the tokenizer is only at the sites
+        return False
+    return is_queued
+
+
+def export_findings(config: RunConfig, model: ModelFacts) -> Iterator[Finding]:
+    """Yield an error if ``export --format hf`` would be refused, and other settings could prevent that."""
+    try:
+        blank = model.blank()
+    except (UserError, ValueError, ImportError):  # other checks report it, or only compute nodes can build it
+        return
+    from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers
+    from torchtitan_diloco.workflows.export.model import TrainedModel
+
+    try:
+        with TemporaryDirectory(prefix="torchtitan-diloco-") as folder:
+            TrainedModel.planned(config, blank).describe(Path(folder), "float32")
+    except NotForTransformers as error:
+        if error.key:
+            yield Finding(
+                f"{error.key}: `export --format hf` will be refused, because {error.reason}",
+                f"{error.remedy}, or set {SETTING} = false if the run needs no such export",
+                severity="error",
+                key=error.key,
+            )
+    except (UserError, OSError) as error:
+        yield Finding(f"the export for transformers was not tried ({error})", severity="note")

@@ -5,36 +5,37 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from fractions import Fraction
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from safetensors import SafetensorError, safe_open
 from torch.distributed.checkpoint.api import CheckpointException
 
 from torchtitan_diloco.config.parsing.expansion import require_expanded
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island import frozen
+from torchtitan_diloco.island import parameters
 from torchtitan_diloco.net.hub_commands import ask_lighthouse
 from torchtitan_diloco.observe.reading import latest_event, read_state
-from torchtitan_diloco.observe.summary.stored import load_hub_state
+from torchtitan_diloco.observe.summary.folder import load_hub_state
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import Fragment, Piece
-from torchtitan_diloco.outer.history.lineage import tokens_of
+from torchtitan_diloco.outer.history.lineage import first_step, is_ancestor, tokens_of
 from torchtitan_diloco.outer.history.rollback import generation_of, is_discarded, rollbacks_of
 from torchtitan_diloco.outer.spec import FROZEN
 from torchtitan_diloco.store import commit_marker
 from torchtitan_diloco.store.dcp_metadata import accept_newer_metadata
 from torchtitan_diloco.store.folder import MILESTONES, HubPaths, IslandPaths, RunPaths, StepPaths, island_name
 from torchtitan_diloco.store.hub_state import owner_of
-from torchtitan_diloco.store.lost_histories import KnownHistory
-from torchtitan_diloco.store.milestones import Milestone, is_milestone, milestones, read_milestone
+from torchtitan_diloco.store.milestones import Milestone, is_milestone, list_milestones, read_milestone
 from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.store.outer_state import parts_by_tensor
-from torchtitan_diloco.store.rollback_requests import requested_rollbacks
-from torchtitan_diloco.store.rollbacks import newest_state
+from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state, requested_rollbacks
+
+# JOINED checkpoints
 
 AT_ONCE = 1 << 24
 """Values that are read at once."""
@@ -51,7 +52,7 @@ class Checkpoint:
         island: The island that wrote it; None for the hub, or if that is unknown.
         fallback: For a milestone, a checkpoint of the same run, if there is one.
         caveat: A warning, such as why this is known not to be the run's newest or final model.
-        earlier: If a mean of milestones is asked for, the others in it, oldest first. See ``workflows.export.average``.
+        earlier: If a mean of milestones is asked for, the others in it, oldest first. See ``workflows.export.checkpoints``.
     """
 
     island: int | None
@@ -199,7 +200,7 @@ def stored_states(
     if is_milestone(run):
         place = run.resolve().parent
         return _complete_checkpoints(place.parent, None), [
-            _of_milestone(None, one) for one in milestones(place)
+            _of_milestone(None, one) for one in list_milestones(place)
         ]
     if hub and island is not None:
         raise UserError("--hub cannot be combined with --island; remove one of them")
@@ -223,7 +224,9 @@ def stored_states(
             one if _unless_lost([one], known) else replace(one, caveat=LOST) for one in own_checkpoints[:1]
         ]
         found += _unless_lost(own_checkpoints[1:], known)
-        kept += _unless_lost([_of_milestone(number, one) for one in milestones(place / MILESTONES)], known)
+        kept += _unless_lost(
+            [_of_milestone(number, one) for one in list_milestones(place / MILESTONES)], known
+        )
     # An island that has yet to follow a rollback still has the discarded history in place.
     states = [one.outer["outer"] for one in (*found, *kept) if one.anchors]
     rollbacks = [*requested_rollbacks(run), *(each for state in states for each in rollbacks_of(state))]
@@ -298,14 +301,14 @@ def _own_hub_dirs(run: Path, config: RunConfig) -> list[Path]:
 
 def _hub_milestones(run: Path, config: RunConfig) -> list[Checkpoint]:
     places = _hub_folders(run, config)
-    found = next(filter(None, (milestones(place / MILESTONES) for place in places)), [])
+    found = next(filter(None, (list_milestones(place / MILESTONES) for place in places)), [])
     return [_of_milestone(None, one) for one in found]
 
 
 def _of_milestone(island: int | None, milestone: Milestone) -> Checkpoint:
     outer = _outer(milestone.path)
     if milestone.hub and FROZEN in milestone.hub["spec"]["settings"]:
-        outer[frozen.MARK] = True
+        outer[parameters.MARK] = True
     return Checkpoint(island, milestone.step, milestone.path, milestone.files, outer, milestone)
 
 
@@ -410,3 +413,84 @@ class Anchors:
                 anchors._fill(values, fragment, start + index * AVERAGED_AT_ONCE)
                 total += values
             part.copy_(total / (len(self._earlier) + 1))
+
+
+# JOINED average
+# Choose the milestones whose mean stands in for a model with a decayed learning rate.
+#
+# Averaging removes much of the noise that a constant learning rate leaves in the weights (Izmailov et al., 2018,
+# arXiv:1803.05407; Hägele et al., 2024, arXiv:2405.18392).
+
+Average = int | Literal["auto"]
+
+DEFAULT_SHARE = Fraction(1, 3)
+"""The share of the run's own steps that "auto" covers. A count would not do, because older milestones are further apart."""
+WIDEST_SHARE = 0.6
+"""A window that covers more than this share of the steps gets a warning."""
+
+
+def newest_mean(
+    run: Path, config: RunConfig, island: int | None, step: int | None, hub: bool, count: Average
+) -> Checkpoint:
+    """Return the newest milestone, or that of ``step``, with the earlier ones to average. Raises UserError.
+
+    ``run`` may also be a milestone, which is then the last of the window.
+    """
+    history = _history(run, config, island, step, hub)
+    last = history[-1]
+    steps = [one.step for one in history]
+    began = first_step(last.outer["outer"])
+    if count == "auto":
+        count = sum(each - began >= (1 - DEFAULT_SHARE) * (last.step - began) for each in steps)
+    if count > len(history):
+        raise UserError(
+            f"--average: {last.folder.parent} has only {len(history)} milestone(s) of this history, of steps {steps}; "
+            "give a smaller number, or `auto`"
+        )
+    window = history[-count:]
+    for one in window:
+        with_fallback(one, None)  # raises an error if files are missing
+    caveats = [with_caveat(last, run, config, island).caveat, _average_caveat(steps[-count:], began)]
+    return replace(last, earlier=tuple(window[:-1]), caveat="; ".join(filter(None, caveats)))
+
+
+def _average_caveat(steps: Sequence[int], began: int) -> str:
+    if len(steps) == 1:
+        return f"only the milestone of step {steps[0]} is used; a mean needs more of them in the latest third of the run"
+    if steps[0] - began < (1 - WIDEST_SHARE) * (steps[-1] - began):
+        return (
+            f"the milestone of step {steps[0]} is so much older than that of step {steps[-1]} that their mean is "
+            "likely to be worse than a narrower one; give --average auto"
+        )
+    return ""
+
+
+def _history(
+    run: Path, config: RunConfig, island: int | None, step: int | None, hub: bool
+) -> list[Checkpoint]:
+    """List the last milestone of the window and its ancestors in the same folder, oldest first."""
+    named = newest(run, config, island, step, hub).folder.resolve() if is_milestone(run) else None
+    checkpoints, milestones = stored_states(run, config, island, hub)
+    if not all(one.anchors for one in milestones):
+        raise UserError(
+            f'--average: semi_sync.method = "{config.semi_sync.method}" keeps no global parameters in its milestones; '
+            "leave the option out"
+        )
+    ends = [one for one in milestones if step in (None, one.step) and named in (None, one.folder.resolve())]
+    # A site keeps the milestones of a history that has lost against another. Its latest state shows which ones those are.
+    latest = max([*checkpoints, *milestones], key=Checkpoint.rank)
+    ends = [one for one in ends if _leads_to(one, latest)]
+    if not ends:
+        found = sorted({one.step for one in milestones if _leads_to(one, latest)})
+        remedy = f"the run's history has those of steps {found}" if found else "set milestones.interval"
+        raise UserError(f"--average: {run} has no such milestone, or the run has discarded it; {remedy}")
+    histories = [
+        [one for one in milestones if one.folder.parent == end.folder.parent and _leads_to(one, end)]
+        for end in ends
+    ]
+    history = max(histories, key=lambda each: (each[-1].rank()[:2], len(each)))
+    return [*history[:-1], with_fallback(history[-1], next(iter(checkpoints), None))]
+
+
+def _leads_to(earlier: Checkpoint, later: Checkpoint) -> bool:
+    return is_ancestor(earlier.outer["outer"], later.outer["outer"])

@@ -3,31 +3,38 @@
 import json
 import logging
 from dataclasses import asdict, replace
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed.checkpoint as dcp
 
-from torchtitan_diloco.config.schema.own_tokenizer import lacks_tokenizer_files, own_tokenizer
+from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files, own_tokenizer
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
-from torchtitan_diloco.data.reading.run_sources import CORPORA, recorded_placement
+from torchtitan_diloco.data.reading.samples import CORPORA, recorded_placement
 from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.scores import Score, mixture_score
+from torchtitan_diloco.observe.figures import Score, mixture_score
 from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.store.branch_point import BranchPoint, Stored
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.generate_catalog import base_config
 from torchtitan_diloco.titan.model.scoring import Scorer
 from torchtitan_diloco.titan.translate import own_loss
 from torchtitan_diloco.workflows.export.checkpoints import Checkpoint, reading
-from torchtitan_diloco.workflows.export.trained import TrainedModel, trained_with_bos
+from torchtitan_diloco.workflows.export.model import TrainedModel, trained_with_bos
 
 logger = logging.getLogger(__name__)
+
+# JOINED evaluate
 
 POSITIONS = "dataloader.positions"
 
@@ -112,3 +119,42 @@ def _require_held_out(
             f"data.held_out: {checkpoint.folder} was not trained with {data.share} of these sources held out; give the "
             "file that the run was started with (--config), or a separate corpus (--data)"
         )
+
+
+# JOINED generate
+# Continue a prompt with the model and the tokenizer of training, where ``transformers`` does not have them.
+
+
+def continue_text(
+    checkpoint: Checkpoint,
+    trained: TrainedModel,
+    prompt: str,
+    tokens: int,
+    temperature: float,
+    top_k: int,
+    seed: int,
+) -> str:
+    """Return the prompt and at most ``tokens`` more. Raises UserError."""
+    config = trained.config
+    folder = resolve(config.model.hf_assets_path)
+    if own_tokenizer(config) and not trained.has_sources:
+        # The class may read files that the checkpoint does not keep.
+        original = resolve(trained.record.settings["model"]["hf_assets_path"]) if trained.record else folder
+        path = original if original.is_dir() else folder
+        try:
+            tokenizer = base_config(config.job.base).tokenizer.build(tokenizer_path=str(path))
+        except OSError as error:
+            raise UserError(
+                f"RUN: the tokenizer of job.base lacks a file ({error}); copy {original} here"
+            ) from error
+    else:
+        tokenizer = open_tokenizer(folder)
+    ids = tokenizer.encode(
+        prompt, add_bos=trained_with_bos(trained.record, config) is not False, add_eos=False
+    )
+    with reading(checkpoint):
+        scorer = Scorer(config, trained.model.global_parameters(checkpoint))
+    torch.manual_seed(seed)
+    stop = getattr(tokenizer, "end_id", tokenizer.eos_id)
+    added = takewhile(lambda token: token != stop, scorer.sample(ids, temperature, top_k))
+    return str(tokenizer.decode([*ids, *islice(added, tokens)]))

@@ -8,7 +8,7 @@ from pathlib import Path
 from tokenizers import Tokenizer, processors
 
 from torchtitan_diloco.config.tokenizer import EXPORTED_HASH, TRAINING_COPY, read_config, tokenizer_sha256
-from torchtitan_diloco.data.preparing.encoding import special_ids_around
+from torchtitan_diloco.data.preparing.packing import special_ids_around
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, load_tokenizer
 from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, token_text
 

@@ -7,8 +7,7 @@ import shlex
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.workflows.init.draft import Draft
-from torchtitan_diloco.workflows.init.inputs import OF_CLUSTERS, Inputs
+from torchtitan_diloco.workflows.init.draft import OF_CLUSTERS, Draft, Inputs
 
 CLUSTER_RECIPE = "llama3_150m"
 
@@ -41,17 +40,17 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
             f'--text: the recipe "{name}" does not tokenize text on first use; choose one that does, such as '
             "quickstart, or leave out --text and name your data in the file"
         )
-    from torchtitan_diloco.workflows.init import length, memory, model, text, tokenizer  # slow: imports Arrow
+    from torchtitan_diloco.workflows.init import model, text  # slow: imports Arrow
 
     sample = text.read_sample(draft, inputs.text, inputs.text_key, inputs.format)
     weights = None if inputs.model is None else model.use_pretrained(draft, inputs.model)
-    with tokenizer.chosen(draft, sample, inputs.tokenizer, weights) as folder:
-        tokens = tokenizer.count_tokens(draft, sample, folder)
-        length.fit_length(draft, tokens, is_pretrained=weights is not None)
+    with text.chosen(draft, sample, inputs.tokenizer, weights) as folder:
+        tokens = text.count_tokens(draft, sample, folder)
+        text.fit_length(draft, tokens, is_pretrained=weights is not None)
         text.add_source(draft, sample, folder)
     if weights is not None:
-        memory.choose_fragments(draft)
-        memory.remark_on_memory(draft)
+        model.choose_fragments(draft)
+        model.remark_on_memory(draft)
     draft.put(
         "job.description", f"{inputs.model or 'A small Llama 3'} on {inputs.text}, from the recipe {name}"
     )

@@ -4,6 +4,7 @@ import re
 import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +12,11 @@ import tomli_w
 
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.toml_text import key_lines
+from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.account_tokens import create_token
+from torchtitan_diloco.net.tokens import create_token
+
+# JOINED draft
 
 _COMMENT = re.compile(r'\s# ([^"]*)$')
 _OTHER_OUTPUT = "choose another file with --output"
@@ -139,3 +143,31 @@ def _dotted_lines(table: dict[str, Any], prefix: str = "") -> Iterator[str]:
 
 def already_exists(path: Path, remedy: str = _OTHER_OUTPUT) -> UserError:
     return UserError(f"{path} already exists; {remedy}")
+
+
+# JOINED inputs
+# What the user gives to `init`.
+
+OF_CLUSTERS = ("wan", "nodes", "accounts", "host", "tokens", "step_s", "hf_config", "shares", "queued")
+"""The inputs that need ``sites``."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Inputs:
+    """The options of `init` describe the fields."""
+
+    text: str | None = None
+    text_key: str = "text"
+    format: InputFormat | None = None
+    tokenizer: str | None = None
+    model: str | None = None
+    hf_config: str | None = None
+    sites: Sequence[str] = ()
+    wan: Sequence[str] = ()
+    nodes: Sequence[int] = ()
+    accounts: Sequence[str] = ()
+    host: str | None = None
+    tokens: str | None = None
+    step_s: Sequence[float] = ()
+    shares: bool = False
+    queued: Sequence[float] = ()

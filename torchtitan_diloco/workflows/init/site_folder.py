@@ -12,19 +12,19 @@ from urllib.parse import urlsplit
 import tomli
 import tomli_w
 
-from torchtitan_diloco.config.parsing.islands import for_island
-from torchtitan_diloco.config.parsing.shell_words import double_quoted
+from torchtitan_diloco.config.parsing.expansion import double_quoted
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.config_timeouts import HUB_ONLY, OFFLINE_S
 from torchtitan_diloco.config.validation.rules import broken_relations
+from torchtitan_diloco.config.validation.timeouts import HUB_ONLY, OFFLINE_S
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.slurm.sites.profiles import Profile, folders, load_site
 from torchtitan_diloco.slurm.sites.requirements import broken_transport, kind_at, mirror_of, sites_of
 from torchtitan_diloco.standalone.forward import ADDRESS_FILE
 from torchtitan_diloco.standalone.mirror import RCLONE
-from torchtitan_diloco.util.listening import url_of
+from torchtitan_diloco.util.network import url_of
 
 COMMANDS = "commands.txt"
 PROGRAM = "torchtitan-diloco"

@@ -1,24 +1,35 @@
 """Read the user's text, and make it the source of a draft."""
 
+import hashlib
+import json
 import os
 import re
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import get_args
 
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.config.corpus_names import auto_ending
 from torchtitan_diloco.config.parsing.expansion import as_written
 from torchtitan_diloco.config.schema.diloco import DataSource, InputFormat
-from torchtitan_diloco.data.preparing import notebooks
+from torchtitan_diloco.config.tokenizer import auto_ending
+from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.data.preparing import documents
 from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.formats import format_suffix
-from torchtitan_diloco.data.preparing.inputs import METADATA, RECORD_SUFFIXES, skipped_note
-from torchtitan_diloco.data.preparing.sources import named_files
+from torchtitan_diloco.data.preparing.sources import METADATA, RECORD_SUFFIXES, named_files, skipped_note
+from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
+from torchtitan_diloco.data.reading.held_out import held_out_count
+from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.init.draft import Draft
+
+# JOINED text
 
 READ_CHARACTERS = 64_000_000
 """More than any recipe trains on. The rest of a longer text is first read by the run."""
@@ -106,7 +117,7 @@ def format_of(text: str, text_key: str) -> InputFormat:
     for file in files:
         if not file.is_file():
             raise UserError(f"--text: there is no file or folder {file}")
-    others = [file for file in files if format_suffix(file) != notebooks.SUFFIX]
+    others = [file for file in files if format_suffix(file) != documents.SUFFIX]
     if not others:
         return "file"
     largest = max(others, key=lambda file: (not METADATA.fullmatch(file.name), file.stat().st_size))
@@ -129,3 +140,149 @@ def _pieces(files: list[Path], text_key: str, form: InputFormat) -> Iterator[str
                 characters += len(text)
                 if characters >= READ_CHARACTERS:
                     return
+
+
+# JOINED tokenizer
+# Choose or train the tokenizer of a draft, and count the text's tokens.
+
+ENTRIES = 2048
+"""The vocabulary of the small recipes' model."""
+LEAST_FREQUENCY = 5
+"""A model cannot learn a token that occurs less often."""
+EOS = "<|end_of_text|>"
+POOR_BYTES_PER_TOKEN = 1.5
+"""Below this, a tokenizer spells out most of a text byte by byte."""
+
+
+@contextmanager
+def chosen(draft: Draft, sample: TextSample, given: str | None, weights: str | None) -> Iterator[Path]:
+    """Select the ``given`` tokenizer, that beside the ``weights``, or a new one. Yield a folder with its files."""
+    if name := given or weights:
+        yield use_existing(draft, os.path.expanduser(name), weights)
+        return
+    files = {
+        "tokenizer.json": _train(sample).to_str(),
+        "tokenizer_config.json": json.dumps({"eos_token": EOS}),
+    }
+    # With the digest in its name, a new tokenizer never replaces that of an earlier run.
+    digest = hashlib.sha256(files["tokenizer.json"].encode()).hexdigest()[:8]
+    target = draft.output.parent / f"{draft.output.stem}-tokenizer-{digest}"
+    draft.put("model.hf_assets_path", as_written(str(target)), "a tokenizer that was trained on the text")
+    draft.remarks.append(f"Tokenizer: trained on the text, in {target}.")
+    with TemporaryDirectory() as folder:
+        for name, content in files.items():
+            draft.files[target / name] = content
+            Path(folder, name).write_text(content, encoding="utf-8")
+        yield Path(folder)
+
+
+def count_tokens(draft: Draft, sample: TextSample, folder: Path) -> int:
+    """Count the sample's tokens, and return that count scaled to all the text that was read."""
+    encoded = vocabulary_of(folder).tokenizer.encode_batch_fast(sample.pieces, add_special_tokens=False)
+    counted = max(1, sum(map(len, encoded)))
+    text = "".join(sample.pieces)
+    tokens = counted * sample.characters // len(text)
+    bytes_per_token = len(text.encode()) / counted
+    about = "about" if sample.characters < READ_CHARACTERS else "more than"
+    draft.remarks.append(f"Text: {about} {tokens:,} tokens, of {bytes_per_token:.1f} bytes on average.")
+    if bytes_per_token < POOR_BYTES_PER_TOKEN and not draft.files:
+        draft.remarks.append(
+            "warning: the tokenizer splits this text almost into single bytes; choose a --tokenizer or --model for its "
+            "language, or give neither to train a tokenizer"
+        )
+    return tokens
+
+
+def use_existing(draft: Draft, name: str, weights: str | None) -> Path:
+    """Set the tokenizer with this path or Hub name, and return its folder. Raises UserError."""
+    located = locate_tokenizer(name, "--tokenizer")
+    folder = resolve(located)
+    if not (folder / "tokenizer.json").is_file():
+        raise UserError(
+            f"--tokenizer: there is no tokenizer.json in {located}; give a folder with one, or OWNER/NAME"
+        )
+    vocabulary = vocabulary_of(folder)
+    if vocabulary.eos_id is None:
+        raise UserError(
+            f'--tokenizer: {name} has no end-of-text token; set "eos_token" in its tokenizer_config.json'
+        )
+    draft.put("model.hf_assets_path", as_written(located), "the tokenizer")
+    if weights is None:
+        draft.put("model.vocab_size", vocabulary.entries, "at least the tokenizer's entries")
+    elif Path(weights, "tokenizer.json").is_file() and vocabulary_of(weights).sha256 != vocabulary.sha256:
+        raise UserError(
+            "--tokenizer: --model was trained with its own tokenizer; leave out one of the two options"
+        )
+    return folder
+
+
+def _train(sample: TextSample) -> Tokenizer:
+    """Train a byte-level BPE, which can encode any text."""
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    trainer = trainers.BpeTrainer(
+        vocab_size=ENTRIES,
+        min_frequency=LEAST_FREQUENCY,
+        special_tokens=[EOS],
+        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
+        show_progress=False,
+    )
+    tokenizer.train_from_iterator(sample.pieces, trainer)
+    return tokenizer
+
+
+# JOINED length
+# Fit the length and the validation of a draft to the tokens of its text.
+
+EPOCHS = 3
+PRETRAINED_EPOCHS = 1
+"""A pretrained model begins to memorize a text in the second epoch."""
+PRETRAINED_STEPS = 40
+"""Keeps a first run of a small pretrained model to some minutes on a CPU."""
+SCORED = 64
+PRETRAINED_SCORED = 16
+"""Sequences of one validation."""
+FEWEST_SEQUENCES = 48
+SHORTEST_SEQUENCE = 16
+"""A short text gets shorter sequences, so that there are some to hold out and enough steps to learn."""
+HELD_OUT_RANGE = (0.005, 0.1)
+
+
+def fit_length(draft: Draft, tokens: int, *, is_pretrained: bool) -> None:
+    """Set the sequence length, the held-out share and the steps. Raises UserError if the text fills no batch."""
+    seq_len = draft.get("training.seq_len")
+    while tokens < FEWEST_SEQUENCES * seq_len and seq_len > SHORTEST_SEQUENCE:
+        seq_len //= 2
+    sequences = tokens // seq_len
+    islands = draft.get("semi_sync.num_islands") or len(draft.get("islands"))
+    batch = islands * draft.get("training.local_batch_size")
+    if sequences <= 2 * batch:
+        raise UserError(
+            f"--text: {tokens} tokens are too few to train on; give at least {(2 * batch + 1) * seq_len}"
+        )
+    scored = PRETRAINED_SCORED if is_pretrained else SCORED
+    share = min(max(round(scored / sequences, 3), HELD_OUT_RANGE[0]), HELD_OUT_RANGE[1])
+    steps_per_epoch = (sequences - held_out_count(sequences, share)) / batch
+
+    recipe_steps = draft.get("training.steps")
+    epochs, most = (PRETRAINED_EPOCHS, PRETRAINED_STEPS) if is_pretrained else (EPOCHS, recipe_steps)
+    syncs_every_step = method_traits(draft.get("semi_sync.method", "diloco")).per_step
+    interval = 1 if syncs_every_step else draft.get("semi_sync.sync_every", 1)
+    fitting = int(epochs * steps_per_epoch) // interval * interval
+    steps = max(min(fitting, most), 2 * interval)
+    extent = f"{steps / steps_per_epoch:.2g} epochs of the text"
+
+    draft.put("training.seq_len", seq_len)
+    draft.put("training.steps", steps, extent)
+    if budget := draft.get("training.tokens"):
+        draft.put(
+            "training.tokens", min(int(budget), steps * batch * seq_len), "the run ends when these are merged"
+        )
+    draft.put("lr_scheduler.warmup_steps", min(draft.get("lr_scheduler.warmup_steps"), steps // 4))
+    draft.put("data.held_out", share, "share of the text that is kept for validation")
+    draft.put("validation.enable", True)
+    draft.put("validation.freq", max(2, steps // 4 // interval) * interval)
+    draft.put("validation.sequences", scored)
+    advice = f" The text is enough for training.steps = {fitting}." * (fitting > steps)
+    draft.remarks.append(f"Length: {steps} steps, which are {extent}.{advice}")

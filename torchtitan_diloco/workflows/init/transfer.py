@@ -22,7 +22,7 @@ from torchtitan_diloco.data.stamp import SHARED_FOLDER
 from torchtitan_diloco.data.tokens.listing import FILE_LIST, Location, companions, find_files, is_token_source
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.sites.profiles import Profile
-from torchtitan_diloco.util.paths import files_below
+from torchtitan_diloco.util.files import files_below
 from torchtitan_diloco.util.process import Child
 
 TRIES, PAUSE_S = 6, 5.0

@@ -7,14 +7,13 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.util.units import duration, size
-from torchtitan_diloco.workflows.plan.batches import Batch, Share
 from torchtitan_diloco.workflows.plan.estimate import Estimate
 from torchtitan_diloco.workflows.plan.failures import Availability
 from torchtitan_diloco.workflows.plan.recommend import Recommendation
 from torchtitan_diloco.workflows.plan.resources import Bytes
-from torchtitan_diloco.workflows.plan.shares import source_lines
+from torchtitan_diloco.workflows.plan.shares import Batch, Share, source_lines
 
 
 def show_plan(plan: Estimate, advice: Recommendation, console: Console, storage: Sequence[str] = ()) -> None:

@@ -9,19 +9,28 @@ from torchtitan_diloco.outer.registry import MERGE, OUTER, SHIPPED, WIRE_SETTING
 from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.util.units import duration, size
 from torchtitan_diloco.workflows.plan import length, resources
-from torchtitan_diloco.workflows.plan.batches import Share, share_warnings, shares
-from torchtitan_diloco.workflows.plan.fabric import LESS_TRAFFIC
-from torchtitan_diloco.workflows.plan.gpu_memory import LESS_GPU_MEMORY, capacity, gpu_memory, unverified
+from torchtitan_diloco.workflows.plan.length import overwritten_share, shortest_job_s, throughput
 from torchtitan_diloco.workflows.plan.links import merge_rules, traffic
 from torchtitan_diloco.workflows.plan.merging import merge_cost, merge_warnings
 from torchtitan_diloco.workflows.plan.model_size import known_shape
-from torchtitan_diloco.workflows.plan.resources import Bytes
-from torchtitan_diloco.workflows.plan.saving import load_s, saves
-from torchtitan_diloco.workflows.plan.scenario import LEAST_STEP_S, Island, Scenario
-from torchtitan_diloco.workflows.plan.shares import SourceUse
-from torchtitan_diloco.workflows.plan.shortest_job import shortest_job_s
-from torchtitan_diloco.workflows.plan.throughput import overwritten_share, throughput
-from torchtitan_diloco.workflows.plan.timing import Timing, following_period_s, predict, rejoin_s, upload_rate
+from torchtitan_diloco.workflows.plan.resources import (
+    LESS_GPU_MEMORY,
+    Bytes,
+    capacity,
+    gpu_memory,
+    unverified,
+)
+from torchtitan_diloco.workflows.plan.scenario import LEAST_STEP_S, LESS_TRAFFIC, Island, Scenario
+from torchtitan_diloco.workflows.plan.shares import Share, SourceUse, share_warnings, shares
+from torchtitan_diloco.workflows.plan.timing import (
+    Timing,
+    following_period_s,
+    load_s,
+    predict,
+    rejoin_s,
+    saves,
+    upload_rate,
+)
 
 LONG_REJOIN_S = 3600.0
 """A longer rejoin gets a warning. It takes more than 4% of a job of 24 hours."""

@@ -2,15 +2,56 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.views.budget import minor_clock
-from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.observe.views.completion import minor_clock
+from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import Island, Scenario, build_scenario
-from torchtitan_diloco.workflows.plan.throughput import throughput
-from torchtitan_diloco.workflows.plan.timing import Timing
+from torchtitan_diloco.workflows.plan.timing import Timing, load_s, rejoin_s, saves
+
+# JOINED throughput
+# The tokens that reach the model: those that islands train, less those that results overwrite.
+
+
+@dataclass(frozen=True, slots=True)
+class Throughput:
+    """The rate at which all islands together add to the model.
+
+    Attributes:
+        merged_share: The merged tokens over those that the islands could train if they never waited.
+        overwritten_share: The share of the trained tokens that results overwrite.
+    """
+
+    merged_tokens_per_s: float
+    merged_share: float
+    overwritten_share: float
+
+
+def throughput(scenario: Scenario, timing: Timing) -> Throughput:
+    possible = trained = overwritten = 0.0
+    for island, utilization in zip(scenario.islands, timing.utilizations, strict=True):
+        rate = island.pace.tokens / island.pace.step_s
+        possible += rate
+        trained += rate * utilization
+        overwritten += rate * utilization * overwritten_share(island, timing)
+    merged = trained - overwritten
+    return Throughput(merged, merged / possible, overwritten / trained)
+
+
+def overwritten_share(island: Island, timing: Timing) -> float:
+    """Return the share of an island's steps that it trains between a send and its result, unless it keeps them."""
+    sync = island.config.semi_sync
+    if sync.keeps_overlap or not sync.traits.has_slots:
+        return 0.0
+    if sync.traits.hub_clock:  # results apply on arrival, and the next delta has at least one step
+        return min(timing.delay_share or 0.0, 1 - 1 / island.sync_every)
+    return sync.overlap / island.sync_every
+
+
+# JOINED length
 
 
 def intervals(scenario: Scenario, timing: Timing, island: Island) -> float:
@@ -43,3 +84,28 @@ def estimated_clock_warnings(config: RunConfig, file: Path | None) -> list[str]:
         with suppress(UserError):
             return list(clock_warnings(build_scenario(config, [parse_link("1Gbit")], near=file)))
     return []
+
+
+# JOINED shortest_job
+# The shortest job that is worth its start, which Slurm gets as ``--time-min``.
+
+START_UP_S = 300.0
+"""Assumed time of the prolog, preflight, the imports and compiling."""
+LEAST_INTERVALS = 2
+"""A job joins in the middle of a sync interval, so only the second one is merged for certain."""
+
+
+def shortest_job_s(scenario: Scenario, island: Island, timing: Timing) -> float:
+    """Return the walltime of a job that trains for half of its time, and for at least two sync intervals.
+
+    The rest goes to the start-up, loading the checkpoint, the rejoin, and the margin for saving.
+    """
+    walltime = island.config.walltime
+    save_s = saves(scenario, island).nbytes / scenario.save_rate
+    margin_s = 2 * save_s + walltime.slack_s if walltime.margin_s is None else walltime.margin_s
+    overhead_s = START_UP_S + load_s(scenario, island) + max(margin_s, island.job.site.signal_margin_s)
+    if scenario.config.semi_sync.traits.standalone:
+        return 2 * overhead_s
+    overhead_s += rejoin_s(scenario, island, timing)
+    interval_s = max(timing.interval_s, timing.sync_period_s)
+    return overhead_s + max(overhead_s, LEAST_INTERVALS * interval_s)

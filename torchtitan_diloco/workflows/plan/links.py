@@ -1,13 +1,17 @@
 """Bytes on the wire per parameter."""
 
+import re
 from dataclasses import dataclass
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.config.state_size import FLOAT32
-from torchtitan_diloco.config.validation.codec import has_owners
+from torchtitan_diloco.config.validation.outer_step import has_owners
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
+
+# JOINED links
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,3 +88,44 @@ def _gossip(sync: SemiSyncConfig, remote: float) -> Traffic:
     mix1 = payloads[gossip.mix1] * (encoded if gossip.mix1 == "global" else FLOAT32)
     mix2 = payloads[gossip.mix2] * encoded * (1 if gossip.mix2_subset == "all" else gossip.mix2_fraction)
     return Traffic(mix1 + mix2, mix1 + mix2, mix1)
+
+
+# JOINED link
+# A wide-area link, and its notation on the command line.
+
+_NUMBER = r"(\d{1,13}(?:\.\d{0,9})?|\.\d{1,9})\s*"
+_RATE = re.compile(_NUMBER + r"(?i:([kmgt]?))((?i:bits?)|b|B)(?:/s|ps)?")
+_DELAY = re.compile(_NUMBER + r"([uµm]?)s", re.IGNORECASE)
+_PREFIXES = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A full-duplex link: bytes per second each way, and the one-way delay."""
+
+    rate: float
+    delay_s: float = 0.0
+
+
+def parse_rate(text: str, option: str) -> float:
+    """Convert "2Gbit", "100 Mbps" or "250MB/s" to bytes per second. Raises UserError naming ``option``."""
+    found = _RATE.fullmatch(text.strip())
+    if not found or not float(found[1]):
+        raise UserError(
+            f'{option}: "{text}" is not a positive rate with a unit; write 2Gbit, 2.5Gbit or 250MB/s'
+        )
+    return float(found[1]) * _PREFIXES[found[2].lower()] / (1 if found[3] == "B" else 8)
+
+
+def parse_link(text: str) -> Link:
+    """Parse "RATE" or "RATE,DELAY". Raises UserError."""
+    rate, comma, delay = text.partition(",")
+    bytes_per_s = parse_rate(rate, "--wan")
+    if not comma:
+        return Link(bytes_per_s)
+    found = _DELAY.fullmatch(delay.strip())
+    if not found:
+        raise UserError(
+            f'--wan: "{delay}" is not a delay with a unit; write the one-way delay, as in 2Gbit,25ms'
+        )
+    return Link(bytes_per_s, float(found[1]) * {"": 1, "m": 1e-3}.get(found[2].lower(), 1e-6))

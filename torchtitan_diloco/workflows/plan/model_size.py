@@ -3,11 +3,11 @@
 import re
 from functools import lru_cache
 
-from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.catalog import flavor_shape
+from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.shape import Shape, configured_shape
-from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.schema.titan import Shape, configured_shape
 
 
 def parameter_count(config: RunConfig) -> int:
@@ -43,7 +43,7 @@ def known_shape(config: RunConfig) -> Shape | None:
 def approximate_shape(config: RunConfig) -> Shape | None:
     """Like `known_shape`, but take a model of ``transformers`` for a Llama of its sizes, which is enough for estimates."""
     return (
-        hf_fields.shape(hf_fields.fields_of(config.model)) if config.model.hf_fields else known_shape(config)
+        hf_config.shape(hf_config.fields_of(config.model)) if config.model.hf_fields else known_shape(config)
     )
 
 

@@ -9,16 +9,23 @@ from typing import Any
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.workflows.plan.batches import Batch, recommend_batches
 from torchtitan_diloco.workflows.plan.estimate import fits_gpu, fits_memory
-from torchtitan_diloco.workflows.plan.gpu_memory import LESS_GPU_MEMORY
-from torchtitan_diloco.workflows.plan.length import run_steps
+from torchtitan_diloco.workflows.plan.length import run_steps, throughput
 from torchtitan_diloco.workflows.plan.links import codec_bytes, fragment_count
-from torchtitan_diloco.workflows.plan.resources import has_hub
-from torchtitan_diloco.workflows.plan.saving import BLOCKED_SHARE, ample_interval, longest_interval, saves
+from torchtitan_diloco.workflows.plan.resources import LESS_GPU_MEMORY, has_hub
 from torchtitan_diloco.workflows.plan.scenario import Scenario
-from torchtitan_diloco.workflows.plan.throughput import throughput
-from torchtitan_diloco.workflows.plan.timing import GOOD_UTILIZATION, HUB_CPU, MERGE_RULE, WINDOW, predict
+from torchtitan_diloco.workflows.plan.shares import Batch, recommend_batches
+from torchtitan_diloco.workflows.plan.timing import (
+    BLOCKED_SHARE,
+    GOOD_UTILIZATION,
+    HUB_CPU,
+    MERGE_RULE,
+    WINDOW,
+    ample_interval,
+    longest_interval,
+    predict,
+    saves,
+)
 
 Settings = dict[str, Any]
 IsValid = Callable[[list[str]], bool]

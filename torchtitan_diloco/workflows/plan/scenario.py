@@ -1,23 +1,65 @@
 """The inputs of a prediction: a run's settings, with the hardware, speed and link of each island."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+import statistics
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.observe.goodput import Pace
-from torchtitan_diloco.outer.pace import IDLE_STRIDES, LATE_STEPS, stride
+from torchtitan_diloco.observe.reading import Event, EventTail
+from torchtitan_diloco.outer.slots import IDLE_STRIDES, LATE_STEPS, stride
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.sites.profiles import load_site
 from torchtitan_diloco.slurm.sites.requirements import mirror_of
-from torchtitan_diloco.workflows.plan.fabric import fsdp_bytes
-from torchtitan_diloco.workflows.plan.link import Link
+from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths, island_of
+from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.model_size import known_shape, parameters_and_flops, tensor_shapes
+from torchtitan_diloco.workflows.plan.resources import DTYPE_BYTES
+
+# JOINED fabric
+# The traffic of FSDP between the nodes of one island, which bounds its step time from below.
+#
+# Each accumulated pass all-gathers the parameters twice, or once without resharding, and reduce-scatters the gradients.
+# Each of n nodes receives (n - 1) / n of those bytes, and HSDP adds its all-reduce. Activations are left out.
+
+FABRIC = "network inside an island"
+"""The name of this bottleneck."""
+LESS_TRAFFIC = 'raise training.local_batch_size or set parallelism.fsdp_reshard_after_forward = "never", if GPU memory allows'
+
+
+def fsdp_bytes(job: Job, parameters: int, passes: float) -> float:
+    """Return the bytes that a node receives from other nodes in a step of ``passes`` accumulated gradients.
+
+    It is assumed that each byte enters a node once, and reaches the node's other GPUs over their own links.
+    """
+    training, degrees = job.config.training, job.config.parallelism
+    stages = degrees.pipeline_parallel_degree
+    # If tensor or expert parallelism spans several nodes, each of them needs only its part of the parameters.
+    spanned = max(1, max(degrees.tensor_parallel_degree, degrees.expert_parallel_degree) / job.ranks)
+    needed = parameters / stages / spanned
+    nodes = max(1, job.nodes / stages / spanned)  # that need the same parameters
+    shards = max(1, nodes / degrees.data_parallel_replicate_degree)
+    replicas = nodes / shards
+
+    all_gathers = 1 if degrees.keeps_unsharded else 2
+    gathered = all_gathers * needed * DTYPE_BYTES[training.mixed_precision_param]
+    gradients = needed * DTYPE_BYTES[training.mixed_precision_reduce]
+    among_shards = (gathered + gradients) * (1 - 1 / shards)
+    among_replicas = 2 * gradients / shards * (1 - 1 / replicas)
+    all_reduces = 1 if V04 else passes  # TorchTitan 0.4 waits for the last pass
+    return passes * among_shards + all_reduces * among_replicas
+
+
+# JOINED scenario
 
 T = TypeVar("T")
 
@@ -261,3 +303,91 @@ def per_island(values: Sequence[T], count: int, option: str) -> Sequence[T]:
 def _with(table: Any, key: str, value: Any) -> Any:
     name, _, rest = key.partition(".")
     return replace(table, **{name: _with(getattr(table, name), rest, value) if rest else value})
+
+
+# JOINED calibration
+# Read the step times of a real run, and check that they apply to the planned one.
+
+BATCH = ("training.seq_len", "training.local_batch_size", "training.global_batch_size")
+REMEDY = "calibrate with a run of the same model, batch and island size, or give --step-s"
+
+
+def measured_paces(run: Path) -> dict[int, Pace]:
+    """Return the pace of each island that has trained in a run's or an island's folder. Raises UserError if none has."""
+    paces = {}
+    for folder in (run.resolve(), *RunPaths(run).island_folders().values()):
+        number = island_of(folder)
+        try:
+            pace = _pace(EventTail(IslandPaths(folder).events).read())
+        except OSError as error:
+            if folder.is_dir():
+                raise UserError(f"--calibrate: cannot read {error.filename}: {error.strerror}") from None
+            continue
+        if pace and number is not None:
+            paces[number] = pace
+    if not paces:
+        raise UserError(
+            f"--calibrate: {run} has no {ANY_ISLAND.events} with two logged steps; give the folder of a run that has "
+            "trained, such as outputs/quickstart"
+        )
+    return paces
+
+
+def check_calibration(run: Path, paces: dict[int, Pace], scenario: Scenario) -> list[str]:
+    """Raise UserError if ``run`` trained another model or batch. Return warnings about what is uncertain."""
+    warnings, config = [], _stored_config(run)
+    if config is None:
+        warnings.append(
+            f"{run} has no usable {RunPaths.config}, so it is assumed to have trained the same model"
+        )
+    elif (parameters := parameters_and_flops(config)[0]) != scenario.parameters:
+        raise UserError(
+            f"--calibrate: {run} trained a model of {parameters:,} parameters, not {scenario.parameters:,}; {REMEDY}"
+        )
+    for number, island in enumerate(scenario.islands):
+        if number not in paces:
+            continue
+        whose = f"island {number} of {run}"
+        if config is not None and number < config.semi_sync.num_islands:
+            own = for_island(config, number)
+            for key in BATCH:
+                if (used := get(own, key)) != (wanted := get(island.config, key)):
+                    raise UserError(f"--calibrate: {whose} had {key} = {used}, not {wanted}; {REMEDY}")
+        if (tokens := paces[number].tokens) != (planned := tokens_per_step(island.job)):
+            difference = f"{whose} trained {tokens:,} tokens per step, not {planned:,}"
+            if has_stated_size(island.job):
+                raise UserError(f"--calibrate: {difference}; {REMEDY}")
+            warnings.append(
+                f"{difference}; the plan uses the measured batch, so set the island's ranks to match"
+            )
+    return warnings
+
+
+def _stored_config(run: Path) -> RunConfig | None:
+    folder = run.resolve().parent if IslandPaths(run).events.exists() else run
+    try:
+        return load_config(RunPaths(folder).config).with_model().config
+    except UserError:
+        return None
+
+
+def _pace(events: Iterable[Event]) -> Pace | None:
+    """Return the median step time without stalls, at the latest batch size. Each job's first step is skipped."""
+    times: dict[int, list[float]] = {}
+    previous, stalled, tokens = None, 0.0, 0
+    for event in events:
+        if event["event"] == "start":
+            previous = None
+        elif event["event"] == "round":
+            stalled += event.get("stall_s") or 0
+        elif event["event"] == "inner":
+            if previous is not None and event["step"] > previous:
+                # `seconds` is the mean since the previous event, including stalls.
+                seconds = (event.get("seconds") or 0) - stalled / (
+                    event.get("steps") or event["step"] - previous
+                )
+                if seconds > 0 and (event.get("tokens") or 0) > 0:
+                    tokens = event["tokens"]
+                    times.setdefault(tokens, []).append(seconds)
+            previous, stalled = event["step"], 0.0
+    return Pace(statistics.median(times[tokens]), tokens) if times else None

@@ -12,8 +12,8 @@ from rich.table import Table
 from rich.text import Text
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.figures import describe
 from torchtitan_diloco.observe.reading import Agreement, anchors
-from torchtitan_diloco.observe.scores import describe
 from torchtitan_diloco.observe.summary.folder import IslandLog, RunFolder, read_folders
 from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.alerts import Alert, alert_line, find_alerts

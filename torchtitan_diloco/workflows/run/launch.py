@@ -2,10 +2,11 @@
 
 import os
 import time
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Protocol
 
 import tomli
@@ -14,24 +15,25 @@ from rich.console import Console
 
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import Resolved, load_again, to_toml
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.config.schema.catalog import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import keys
-from torchtitan_diloco.config.schema.own_tokenizer import run_tokenizer_digest
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.titan import require_supported
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Finding, UserError
-from torchtitan_diloco.net.account_tokens import fall_back_to
-from torchtitan_diloco.observe.milestone_command import following
-from torchtitan_diloco.observe.publishers import HubPublisher
+from torchtitan_diloco.net.alerts import AlertPush
+from torchtitan_diloco.net.tokens import fall_back_to
+from torchtitan_diloco.observe.milestone_command import HubPublisher, following
 from torchtitan_diloco.observe.reading import anchor_agreement
+from torchtitan_diloco.observe.summary.folder import RunFolder as EventFolder
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
-from torchtitan_diloco.observe.views.alerts import has_diverged
-from torchtitan_diloco.outer.defaults import RunDefaults, Source
+from torchtitan_diloco.observe.views.alerts import Alert, has_diverged
+from torchtitan_diloco.observe.views.states import is_finished
 from torchtitan_diloco.outer.slots import own_steps
-from torchtitan_diloco.store.command_progress import failure_in, forget_command
+from torchtitan_diloco.outer.spec import RunDefaults, Source
 from torchtitan_diloco.store.folder import (
     HubPaths,
     IslandPaths,
@@ -41,28 +43,107 @@ from torchtitan_diloco.store.folder import (
     island_name,
 )
 from torchtitan_diloco.store.hub_state import set_aside
-from torchtitan_diloco.store.rollback_requests import requested_rollbacks
-from torchtitan_diloco.util.listening import is_loopback
-from torchtitan_diloco.util.network import split_address
+from torchtitan_diloco.store.milestones import failure_in, forget_command
+from torchtitan_diloco.store.rollbacks import requested_rollbacks
+from torchtitan_diloco.util.network import is_loopback, split_address
 from torchtitan_diloco.util.process import adopt_orphans, children_of
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.run.alerts import LocalAlerts
 from torchtitan_diloco.workflows.run.command import (
     INCARNATION,
     RUN_ID,
+    Gpus,
     Launch,
+    describe,
+    divide,
     torchrun_command,
     trainer_environment,
+    visible_gpus,
 )
-from torchtitan_diloco.workflows.run.devices import Gpus, describe, divide, visible_gpus
 from torchtitan_diloco.workflows.run.display import AlertFeed, View, make_console, print_closing, say
-from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder, run_record
-from torchtitan_diloco.workflows.run.processes import LoggedChild, sweep
-from torchtitan_diloco.workflows.run.rendezvous import rendezvous_of
-from torchtitan_diloco.workflows.run.resume import Decision, Plan, decide, require_same_data
-from torchtitan_diloco.workflows.run.server import LocalServer
+from torchtitan_diloco.workflows.run.folder import (
+    DataIdentity,
+    Decision,
+    Plan,
+    RunFolder,
+    decide,
+    require_same_data,
+    run_record,
+)
+from torchtitan_diloco.workflows.run.server import LocalServer, rendezvous_of
 from torchtitan_diloco.workflows.run.signals import StopRequests, stop_requests
-from torchtitan_diloco.workflows.run.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
+from torchtitan_diloco.workflows.run.supervisor import (
+    DRAIN_LIMIT_S,
+    Island,
+    LoggedChild,
+    Phase,
+    Supervisor,
+    sweep,
+)
+
+# JOINED alerts
+# Push the alerts of a local run.
+
+CHECK_S = 2.0
+START_S = 300.0
+"""Longest wait for all islands to start. Until then, the folder may show the events of an earlier `run`."""
+
+
+class LocalAlerts:
+    """Follows the run in ``folder``. ``tell`` prints a warning, on the thread that calls ``refresh`` and ``close``."""
+
+    def __init__(
+        self, config: RunConfig, folder: Path, islands: Sequence[Island], tell: Callable[[str], None]
+    ) -> None:
+        self._run, self._islands, self._tell = EventFolder(folder), islands, tell
+        self._warnings: SimpleQueue[str] = SimpleQueue()
+        self._push = AlertPush(config.alerts, config.job.name, RunPaths(folder).alerts, self._warnings.put)
+        self._began = self._checked = time.monotonic()
+        self._has_started = self._has_finished = False
+
+    def refresh(self) -> None:
+        now = time.monotonic()
+        self._has_started |= now - self._began > START_S or all(
+            island.phase is not Phase.STARTING for island in self._islands
+        )
+        if self._has_started and now - self._checked >= CHECK_S:
+            self._checked = now
+            self._observe()
+        self._show_warnings()
+
+    def close(self) -> None:
+        """Send the last messages, after all islands have exited."""
+        if self._has_started or all(island.phase is Phase.DONE for island in self._islands):
+            self._observe()
+        if not self._has_finished and any(island.phase is not Phase.DONE for island in self._islands):
+            self._push.stopped(f"`run` has exited; {'; '.join(map(_describe, self._islands))}")
+        self._push.close()
+        self._show_warnings()
+
+    def _observe(self) -> None:
+        with suppress(UserError):  # no island has written an event yet
+            run = self._run.read()
+            self._has_finished = is_finished(run)
+            # An island that has used up its restarts has written nothing about that.
+            reported = {number for number, one in run.summaries().items() if one.state == "failed"}
+            failed = [
+                one for one in self._islands if one.phase is Phase.FAILED and one.number not in reported
+            ]
+            self._push.observe(run, [Alert("failed", _describe(one), one.number) for one in failed])
+
+    def _show_warnings(self) -> None:
+        while not self._warnings.empty():
+            self._tell(f"warning: {self._warnings.get()}")
+
+
+def _describe(island: Island) -> str:
+    verb = {Phase.DONE: "is done", Phase.FAILED: "has failed", Phase.FATAL: "has failed"}.get(
+        island.phase, "has stopped"
+    )
+    reason = f" ({island.reason})" if island.reason else ""
+    return f"island {island.number} {verb} at step {island.figures.step:,}{reason}"
+
+
+# JOINED launch
 
 DEVICE_DEFAULTS = ("training.mixed_precision_param", "compile.enable")
 """Settings that the trainer adapts to the device unless the user sets them."""
@@ -114,8 +195,7 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
         UserError: A source is invalid.
     """
     from torchtitan_diloco.data.reading.held_out import HeldOutSet
-    from torchtitan_diloco.data.reading.run_sources import identities, open_sources
-    from torchtitan_diloco.data.reading.samples import require_embeddings
+    from torchtitan_diloco.data.reading.samples import identities, open_sources, require_embeddings
 
     tokenizer = run_tokenizer_digest(config)
     manifests: dict[str, str] = {}  # path -> digest

@@ -6,11 +6,10 @@ from pathlib import Path
 from torchtitan_diloco.config.folders import hub_folder, run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.data.auditing.history import surviving
-from torchtitan_diloco.data.auditing.leased import committed_positions
+from torchtitan_diloco.data.auditing.history import committed_positions, surviving
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.net.hub_commands import CANNOT_SKIP, History, RollbackRequest, Target, ask_lighthouse
@@ -28,14 +27,14 @@ from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.store.amendment_requests import withdraw_undone
 from torchtitan_diloco.store.commit_marker import broken, incomplete
 from torchtitan_diloco.store.folder import ANY_STEP, MILESTONES, IslandPaths, RunPaths, StepPaths
-from torchtitan_diloco.store.lost_histories import KnownHistory
-from torchtitan_diloco.store.rollback_requests import requested_rollbacks
 from torchtitan_diloco.store.rollbacks import (
+    KnownHistory,
     Snapshot,
     milestone_snapshots,
     newest_request,
     newest_state,
     note_adopted,
+    requested_rollbacks,
     snapshots,
     write_request,
 )

@@ -1,17 +1,22 @@
 """Run a Lighthouse or hub for a local run, as a child process on a free port."""
 
+import importlib.util
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.request import getproxies
 
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.net.reachability import host_and_port, why_unreachable
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.util.process import LAUNCHER_PID
-from torchtitan_diloco.workflows.run.processes import LoggedChild
+from torchtitan_diloco.workflows.run.supervisor import LoggedChild
+
+# JOINED server
 
 START_WAIT_S = 60.0
 STOP_WAIT_S = 20.0
@@ -181,4 +186,85 @@ def require_reachable(address: str, setting: str, command: str, wait_s: float = 
             f"{setting}: nothing answers at {address} ({why}); start "
             f"`torchtitan-diloco {command} {host}:{port}` there, correct the address, "
             "or leave it out and `run` starts one"
+        )
+
+
+# JOINED rendezvous
+# Select the rendezvous server of a local run (Lighthouse, hub or none) from its method and transport.
+
+
+@dataclass(frozen=True, slots=True)
+class Rendezvous:
+    """A run's rendezvous server.
+
+    Attributes:
+        setting: Configuration key of the address.
+        address: Server address, or "" if `run` starts a server of ``kind``.
+        check: Raises UserError if the server cannot be started or reached.
+    """
+
+    name: str
+    setting: str
+    address: str
+    kind: Callable[[Path], Kind]
+    check: Callable[[], None]
+
+
+def rendezvous_of(config: RunConfig) -> Rendezvous | None:
+    """Return the run's rendezvous server, or None if islands train independently."""
+    if config.semi_sync.traits.standalone:
+        return None
+    if not config.semi_sync.traits.per_step and config.transport.traits.uses_hub:
+        return _hub(config)
+    return _lighthouse(config)
+
+
+def _hub(config: RunConfig) -> Rendezvous:
+    urls = config.transport.urls
+
+    def check() -> None:
+        folder = config.transport.dir
+        if config.transport.traits.hub_files and (not folder or folder not in config.hub.spools):
+            raise UserError(
+                'transport.kind = "spool": `run` starts the islands and the hub on this machine, so transport.dir '
+                f"and hub.spools must name the same folder; they are {folder!r} and {config.hub.spools}"
+            )
+        # A direct probe is inconclusive behind a proxy or with fallback addresses.
+        if len(urls) == 1 and not getproxies():
+            require_reachable(urls[0], "transport.urls", "hub serve FILE.toml --hub.bind")
+
+    return Rendezvous("hub", "transport.urls", ",".join(urls), hub, check)
+
+
+def _lighthouse(config: RunConfig) -> Rendezvous:
+    address = config.lighthouse.address
+
+    def kind(folder: Path) -> Kind:
+        return lighthouse(
+            join_timeout_s=join_timeout_s(config), heartbeat_timeout_s=config.lighthouse.heartbeat_timeout_s
+        )
+
+    def check() -> None:
+        if address:
+            require_reachable(address, "lighthouse.address", "lighthouse --bind")
+        else:
+            require_torchft()
+
+    return Rendezvous("Lighthouse", "lighthouse.address", address, kind, check)
+
+
+def join_timeout_s(config: RunConfig) -> float:
+    """Return how long a quorum waits for an island that sends heartbeats but has not joined."""
+    if not config.semi_sync.traits.per_step:
+        return config.lighthouse.join_timeout_s
+    # Such an island is still in its inner step. A shorter timeout would drop it from the quorum.
+    return max(config.lighthouse.join_timeout_s, config.transport.exchange_timeout_s)
+
+
+def require_torchft() -> None:
+    """Raise UserError where TorchFT is not installed."""
+    if importlib.util.find_spec("torchft") is None:
+        raise UserError(
+            "lighthouse: torchft is not installed (it has no aarch64 wheel, and none for Python 3.14 or newer); use "
+            'transport.kind = "hub" or Python 3.13 on x86-64, or set lighthouse.address to a Lighthouse elsewhere'
         )

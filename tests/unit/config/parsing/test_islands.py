@@ -14,7 +14,7 @@ from tests.helpers.config_values import changed, toml_values
 from torchtitan_diloco.cli.run import island_ranks
 from torchtitan_diloco.cli.validate import main as validate
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config, to_toml
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.parsing.titan_02 import MOVED
 from torchtitan_diloco.config.schema.fields import get, keys, put
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig

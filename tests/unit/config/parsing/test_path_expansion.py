@@ -11,7 +11,7 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config, to_toml
 from torchtitan_diloco.config.parsing.expansion import PATHS, hub_paths, path_items, require_expanded
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.fields import keys
 
 TWO_SITES = """

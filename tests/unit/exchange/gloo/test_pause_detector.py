@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from torchtitan_diloco.exchange.gloo.pause_detector import PauseDetector
+from torchtitan_diloco.exchange.gloo.connection import PauseDetector
 
 
 def test_a_pause_as_long_as_the_limit_is_noticed_once_and_a_shorter_one_is_not() -> None:

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 import pytest
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.gloo.place import place_of, require_own_place
+from torchtitan_diloco.exchange.gloo.marker import place_of, require_own_place
 from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.net.marks import Mark
 

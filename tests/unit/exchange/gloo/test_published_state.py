@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from harness.hub_islands import fragments_of
-from torchtitan_diloco.exchange.gloo.published_state import PublishedState
+from torchtitan_diloco.exchange.gloo.state_transfer import PublishedState
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD

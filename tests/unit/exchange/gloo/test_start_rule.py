@@ -8,8 +8,8 @@ from msgspec.structs import replace as changed
 
 from torchtitan_diloco.exchange.gloo.start_rule import Action, Candidate, Facts, decide
 from torchtitan_diloco.net.marks import Mark
+from torchtitan_diloco.outer.history.lineage import AWAITED, RANDOM, Origin
 from torchtitan_diloco.outer.history.membership import SavedMembership
-from torchtitan_diloco.outer.history.origin import AWAITED, RANDOM, Origin
 from torchtitan_diloco.outer.history.rollback import Rollback, standing
 
 RUN, EARLIER_RUN, BUDGET, END_TIME = 500, 100, 1000, 900.0

@@ -3,7 +3,7 @@
 import pytest
 
 from torchtitan_diloco.errors import HubRefusal, HubUnavailable, UserError
-from torchtitan_diloco.exchange.hub_client.retry import RetryPolicy
+from torchtitan_diloco.exchange.hub_client.connection import RetryPolicy
 from torchtitan_diloco.net.errors import RequestError
 
 

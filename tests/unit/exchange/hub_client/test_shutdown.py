@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from torchtitan_diloco.exchange.hub_client import shutdown
+from torchtitan_diloco.exchange.hub_client import connection
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 
@@ -13,7 +13,7 @@ def test_slots_are_given_up_once_the_time_is_over_and_it_is_reported_for_whom_it
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock = [100.0]
-    mine = shutdown.WithdrawalTimeout(5.0, lambda: clock[0])
+    mine = connection.WithdrawalTimeout(5.0, lambda: clock[0])
     hub = Waiting("the hub at http://hub:1", 90.0, "connection refused")
     assert mine.give_up(3, hub) is None
     mine.begin()
@@ -29,9 +29,9 @@ def test_slots_are_given_up_once_the_time_is_over_and_it_is_reported_for_whom_it
 def test_a_leave_notification_that_nobody_takes_holds_nobody_up(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(shutdown, "GOODBYE_S", 0.05)
+    monkeypatch.setattr(connection, "GOODBYE_S", 0.05)
     over = threading.Event()
-    shutdown.notify_leave(over.wait, "the hub at http://hub:1")
+    connection.notify_leave(over.wait, "the hub at http://hub:1")
     assert "leave notification timed out: waited 0.05 s for the hub at http://hub:1" in caplog.text
     over.set()
 
@@ -40,4 +40,4 @@ def test_a_leave_notification_that_is_refused_is_no_error() -> None:
     def say() -> None:
         raise Unreachable("gone")
 
-    shutdown.notify_leave(say, "the hub")
+    connection.notify_leave(say, "the hub")

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from tests.unit.outer.test_outliers import delta, header, new
-from torchtitan_diloco.hub.core.screening import Screening
+from torchtitan_diloco.hub.core.submissions import Screening
 from torchtitan_diloco.outer.quorum import Member
 
 A, B, C = (Member(island, "first") for island in range(3))

@@ -2,7 +2,7 @@
 
 from tests.helpers.hub_requests import Clock, a_hub, a_run, merge
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import ActiveClock
+from torchtitan_diloco.hub.core.membership import ActiveClock
 
 
 def run(hub: Hub, clock: Clock, seconds: float) -> list[int]:

@@ -17,13 +17,11 @@ from starlette.routing import Route
 from tests.helpers.certificates import make_certificates
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.hub.http import bodies
-from torchtitan_diloco.hub.http.bodies import server_of
-from torchtitan_diloco.hub.http.limits import TimeoutProtocol
+from torchtitan_diloco.hub.http.bodies import TimeoutProtocol, server_of
 from torchtitan_diloco.hub.http.routes import serve_chunk
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http.body import CHUNK_LIMIT, take_chunk
-from torchtitan_diloco.net.http.server import ListeningSocket
-from torchtitan_diloco.net.http.server_socket import ServerSocket
+from torchtitan_diloco.net.http.server import ListeningSocket, ServerSocket
 from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.net.receive_buffer import Upload
 

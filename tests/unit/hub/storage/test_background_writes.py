@@ -9,11 +9,9 @@ import pytest
 import torch
 
 from tests.helpers.timeouts import until
-from torchtitan_diloco.hub.storage.offload import Offloader
-from torchtitan_diloco.hub.storage.result_files import ResultFiles
-from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
-from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.hub.storage.write_queue import WriteQueue
+from torchtitan_diloco.hub.storage.island_records import WriteQueue
+from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultFiles, ResultLog
+from torchtitan_diloco.hub.storage.store import Fenced, Offloader
 from torchtitan_diloco.hub.workers.pool import WorkerLost
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.util import runtime

@@ -11,10 +11,9 @@ from tests.helpers.hub_requests import Clock, a_run, commit
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.storage import milestones
-from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.hub.storage.store import FileStore, Snapshot
+from torchtitan_diloco.hub.core.membership import Timeouts
+from torchtitan_diloco.hub.storage import tensor_files
+from torchtitan_diloco.hub.storage.store import DiskPolicy, FileStore, Snapshot
 from torchtitan_diloco.outer.history.rollback import rollbacks_of, rolled_back
 from torchtitan_diloco.store.folder import StepPaths
 
@@ -103,9 +102,9 @@ def test_a_hub_that_has_only_its_milestones_says_so_and_keeps_those_made_after_a
 
 
 def test_slots_go_on_while_a_milestone_is_written_and_the_next_is_not_skipped(tmp_path, monkeypatch):
-    hashed, entered, released = milestones.hashed, threading.Event(), threading.Event()
+    hashed, entered, released = tensor_files.hashed, threading.Event(), threading.Event()
     monkeypatch.setattr(
-        milestones, "hashed", lambda path: entered.set() or (released.wait(HANG_S) and hashed(path))
+        tensor_files, "hashed", lambda path: entered.set() or (released.wait(HANG_S) and hashed(path))
     )
     store, hub, talkers = start(tmp_path)
     for slot in range(7):
@@ -121,7 +120,7 @@ def test_a_refused_milestone_is_reported_and_does_not_stop_the_hub(tmp_path, mon
     def refuse(source, target):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(milestones, "link_or_copy", refuse)
+    monkeypatch.setattr(tensor_files, "link_or_copy", refuse)
     store, hub, talkers = start(tmp_path)
     for slot in range(2):
         commit(hub, talkers, slot)

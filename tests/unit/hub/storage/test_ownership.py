@@ -14,8 +14,7 @@ from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.store.hub_state import claim, owner_of, set_aside
 from torchtitan_diloco.workflows.export.checkpoints import _hub_folders
 from torchtitan_diloco.workflows.run import launch
-from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder
-from torchtitan_diloco.workflows.run.resume import Decision, Plan
+from torchtitan_diloco.workflows.run.folder import DataIdentity, Decision, Plan, RunFolder
 
 
 def leave_state(folder: Path, run_id: str, name: str = "trial") -> None:

@@ -5,7 +5,7 @@ import torch
 
 from tests.helpers.codecs import gaussian
 from torchtitan_diloco.outer.codec import make_codec, noise_seed
-from torchtitan_diloco.outer.codec.noise import Noise
+from torchtitan_diloco.outer.codec.blocks import Noise
 
 WIRES = ["bf16", "int8", "int4", "fp4_e3m0"]
 

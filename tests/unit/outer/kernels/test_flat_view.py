@@ -9,8 +9,7 @@ from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
 from torchtitan_diloco.outer.codec import SlicedPlan, make_codec
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
-from torchtitan_diloco.outer.kernels.tiles import PIECE
+from torchtitan_diloco.outer.kernels.tiles import PIECE, Concatenated, Flat, whole
 from torchtitan_diloco.semi_sync.compression import Compressor
 
 LONG = 2 * PIECE + 12_345

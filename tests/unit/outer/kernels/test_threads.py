@@ -7,8 +7,7 @@ import torch
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.kernels.threads import SMALL, spread
-from torchtitan_diloco.outer.kernels.tiles import PIECE, LazyTiles
+from torchtitan_diloco.outer.kernels.tiles import PIECE, SMALL, LazyTiles, spread
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState

@@ -4,9 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from torchtitan_diloco.outer.merge import fast_iso_c, rules
-from torchtitan_diloco.outer.merge.fast_iso_c import iso_c_fast
-from torchtitan_diloco.outer.merge.rules import MergeContext
+from torchtitan_diloco.outer.merge import rules
+from torchtitan_diloco.outer.merge.rules import MergeContext, iso_c_fast
 
 
 def reference(matrix, block):
@@ -36,7 +35,7 @@ def error(result, expected):
 @pytest.mark.parametrize("shape", [(50, 170), (170, 50), (50, 50), (1, 9), (9, 1)])
 @pytest.mark.parametrize("block", [1, 7, 25, 50])
 def test_blocks_match_numpy(shape, block, monkeypatch):
-    monkeypatch.setattr(fast_iso_c, "GRAM_ROWS", 16)
+    monkeypatch.setattr(rules, "GRAM_ROWS", 16)
     matrix = with_spectrum(shape, 1 / np.arange(1, min(shape) + 1))
     assert error(fast(matrix, block), reference(matrix, block)) < 1e-4
 

@@ -12,7 +12,7 @@ from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer import registry as names
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.merge import registry
 from torchtitan_diloco.outer.merge.rules import MergeContext
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution

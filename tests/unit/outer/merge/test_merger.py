@@ -6,8 +6,8 @@ import torch
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.fragments import TensorSpec, balanced
-from torchtitan_diloco.outer.kernels.flat_view import Flat
-from torchtitan_diloco.outer.merge.slices import Division
+from torchtitan_diloco.outer.kernels.tiles import Flat
+from torchtitan_diloco.outer.merge.merger import Division
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.semi_sync.compression import Compressor
 

@@ -11,10 +11,9 @@ from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig
 from torchtitan_diloco.outer import registry as names
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.merge import registry
-from torchtitan_diloco.outer.merge.parallel import run_in_order
-from torchtitan_diloco.outer.merge.tensor_merger import TensorMerger
+from torchtitan_diloco.outer.merge.tensor_merger import TensorMerger, run_in_order
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.semi_sync.compression import Compressor
 

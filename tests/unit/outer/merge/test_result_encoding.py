@@ -12,7 +12,7 @@ from tests.helpers.codecs import gaussian
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer.codec import make_codec
-from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.semi_sync.compression import Compressor
 

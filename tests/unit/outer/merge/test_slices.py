@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from torchtitan_diloco.outer.codec import SlicedPlan, make_codec, noise_seed
-from torchtitan_diloco.outer.merge.slices import Division, count_for, cut, owners
+from torchtitan_diloco.outer.merge.merger import Division, count_for, cut, owners
 
 CODECS = ["fp32", "bf16", "int8", "int4", "fp4_e3m0", "topk"]
 

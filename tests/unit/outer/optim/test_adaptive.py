@@ -17,8 +17,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.outer_factory import build_optimizer
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.optim.adaptive import FADE_SETTING, SETTING, HeaviestDelta
-from torchtitan_diloco.outer.shares import weights
+from torchtitan_diloco.outer.optim.schedule import FADE_SETTING, SETTING, HeaviestDelta
+from torchtitan_diloco.outer.quorum import weights
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
 

@@ -14,8 +14,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.outer_factory import build_optimizer
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
+from torchtitan_diloco.outer.optim.plugin import Reproducible
 from torchtitan_diloco.outer.optim.registry import outer_optimizer, register_outer_optimizer
-from torchtitan_diloco.outer.optim.reproducible import Reproducible
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.registry import OUTER
 from torchtitan_diloco.outer.slots import SlotClock
@@ -208,7 +208,7 @@ def test_any_other_operation_works_and_is_logged_once(expression, caplog):
 BITS = f"""
 import contextlib, sys, numpy, torch, muon_plugin
 from torchtitan_diloco.outer.digest import digest
-from torchtitan_diloco.outer.optim.reproducible import Reproducible
+from torchtitan_diloco.outer.optim.plugin import Reproducible
 torch.set_num_threads(int(sys.argv[1]))
 a, b = torch.from_numpy(numpy.random.default_rng(0).random((2, 150, 1001), dtype="float32") - 0.5)
 for mode in (Reproducible("", True), contextlib.nullcontext()):

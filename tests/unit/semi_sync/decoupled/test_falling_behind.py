@@ -3,9 +3,8 @@
 from unittest.mock import Mock
 
 from tests.helpers.hub_requests import fresh_state
-from torchtitan_diloco.exchange.hub_client.catch_up import MEASURED
 from torchtitan_diloco.exchange.hub_client.follower import Follower
-from torchtitan_diloco.exchange.hub_client.state_transfer import StateTransfer
+from torchtitan_diloco.exchange.hub_client.state_transfer import MEASURED, StateTransfer
 from torchtitan_diloco.net.hub_protocol import StateOffer
 from torchtitan_diloco.semi_sync.methods.decoupled import uplink
 

@@ -14,9 +14,9 @@ from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.outer_factory import build_merger
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
-from torchtitan_diloco.outer.moments import MOMENTS
+from torchtitan_diloco.outer.slots import MOMENTS
 from torchtitan_diloco.semi_sync.methods.decoupled.method import Decoupled
-from torchtitan_diloco.semi_sync.methods.decoupled.moment_forecast import MomentForecast
+from torchtitan_diloco.semi_sync.methods.decoupled.uplink import MomentForecast
 
 FRAGMENT = Fragment(
     0, tuple(Piece(TensorSpec(name, (4,), torch.float32), 4 * i, 0, 4) for i, name in enumerate("ab"))

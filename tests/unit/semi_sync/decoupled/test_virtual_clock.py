@@ -13,8 +13,8 @@ from harness.virtual_run import VirtualRun
 from tests.helpers.decoupled import WIDTH, Toy, config_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, OuterConfig
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import Ledger
-from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.outer import registry
 from torchtitan_diloco.store.tape import read_tape
 

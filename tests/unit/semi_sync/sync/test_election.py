@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from torchtitan_diloco.semi_sync.methods.sync.election import Record, elect
-from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
+from torchtitan_diloco.semi_sync.methods.sync.election import ProgressState, Record, elect
 
 
 def record(island: int, step: int = 0, **changes) -> Record:

@@ -24,7 +24,7 @@ from tests.helpers.replicas import (
     run_all,
 )
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.semi_sync.methods.sync import quorum

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.slurm.sites.profiles import CONFIDENCE, SHIPPED, load_site, site_here
-from torchtitan_diloco.util.times import seconds
+from torchtitan_diloco.util.units import seconds
 
 DEEP = ("marenostrum", "leonardo", "jupiter", "lumi")
 OTHERS = (

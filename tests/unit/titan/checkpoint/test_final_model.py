@@ -9,7 +9,7 @@ from tests.helpers import held_out_run, tiny
 from tests.helpers.checkpointed_island import steps_trained, train
 from tests.helpers.held_out_run import evaluate, write_run
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.store.milestones import milestones
+from torchtitan_diloco.store.milestones import list_milestones
 
 FEW_KEPT = (
     "--checkpoint.interval=2 --checkpoint.keep_latest_k=2 --milestones.keep=2 --validation.enable=false"
@@ -76,12 +76,12 @@ def test_a_longer_run_keeps_the_finished_model(tmp_path, method, interval, lengt
     unit = 32 if length == "tokens" else 1
     flags = f"--milestones.interval={interval} {more} --training.{length}"
     folder = train_from_file(run, f"{flags}={5 * unit}")
-    final = milestones(folder)[-1]
+    final = list_milestones(folder)[-1]
     loss = evaluate(run)["loss"]
     if is_old:
         as_an_earlier_release(folder, interval)
     train_from_file(run, f"{flags}={24 * unit}")
-    found = milestones(folder)
+    found = list_milestones(folder)
     assert [one.step for one in found if (one.path / StepPaths.final).exists()] == [
         final.step,
         found[-1].step,

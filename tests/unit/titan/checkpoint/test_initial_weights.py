@@ -26,12 +26,17 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.checkpoint.initial_tensors import Wanted, match_safetensors, unquantized_release
-from torchtitan_diloco.titan.checkpoint.weight_files import INDEX, SINGLE
+from torchtitan_diloco.titan.checkpoint.initial_tensors import (
+    INDEX,
+    SINGLE,
+    Wanted,
+    match_safetensors,
+    unquantized_release,
+)
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.check.expected_tensors import hf_tensors, titan_tensors
 from torchtitan_diloco.workflows.check.preflight.paths import place_probes
 from torchtitan_diloco.workflows.check.preflight.rows import look
+from torchtitan_diloco.workflows.check.warm_start import hf_tensors, titan_tensors
 from torchtitan_diloco.workflows.export.model import BlankModel
 from torchtitan_diloco.workflows.init import model as starting
 from torchtitan_diloco.workflows.plan.model_size import known_shape

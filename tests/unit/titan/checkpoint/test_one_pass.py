@@ -15,13 +15,12 @@ from tests.helpers.checkpointed_island import steps_trained, train
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.rank_pool import RankPool
-from torchtitan_diloco.outer import offload
+from torchtitan_diloco.outer import tensor_files
 from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, map_parts, read_bytes
 from torchtitan_diloco.store import commit_marker
 from torchtitan_diloco.store.commit_marker import broken, hashed, read_marker
 from torchtitan_diloco.store.outer_state import OuterParts, read_outer, write_outer
-from torchtitan_diloco.titan.checkpoint.dcp_hashing import VerifyingReader, hashing_writer
-from torchtitan_diloco.titan.checkpoint.saving import Ranks
+from torchtitan_diloco.titan.checkpoint.saving import Ranks, VerifyingReader, hashing_writer
 from torchtitan_diloco.titan.checkpoint.selection import Choice, Damaged, choose
 
 SHARD = "__0_0.distcp"
@@ -103,8 +102,8 @@ def test_a_heal_copies_the_old_state_only_if_its_checkpoint_no_longer_has_it(
         write_outer(folder, {}, {"anchor.0": -values})
     anchor = state[1]["anchor.0"]
     memory = anchor.data_ptr()
-    with mock.patch.object(offload, "mapped_copy", wraps=offload.mapped_copy) as copy:
-        offload.offload(anchor, tmp_path)
+    with mock.patch.object(tensor_files, "mapped_copy", wraps=tensor_files.mapped_copy) as copy:
+        tensor_files.offload(anchor, tmp_path)
     shutil.rmtree(folder, ignore_errors=True)
     assert copy.called == (fate != "kept")
     assert anchor.data_ptr() != memory and torch.equal(anchor, values)
@@ -130,7 +129,7 @@ def read_on_gateways(*, folder: str) -> dict[str, Any]:
         for name in ("one", "two"):
             anchor = read(name)
             # Without a scratch folder, only mapping the checkpoint can free the memory.
-            map_parts(offload.offload, anchor.view(torch.uint8), Path(folder, "missing"))
+            map_parts(tensor_files.offload, anchor.view(torch.uint8), Path(folder, "missing"))
             found[f"{name} is mapped"] = map_parts(is_offloaded, anchor.view(torch.uint8))
             found[f"{name} is equal"] = read_bytes(anchor, 0, anchor.nbytes) == values.numpy().tobytes()
             flip(max(Path(folder, name).glob("anchor*")), -1)

@@ -8,7 +8,7 @@ from torchtitan.models.common.param_init import skip_param_init
 
 from tests.helpers import tiny
 from torchtitan_diloco.titan import cpu
-from torchtitan_diloco.titan.cpu.init import WholeTensorInit, make_init_independent_of_sharding
+from torchtitan_diloco.titan.cpu.adapt import WholeTensorInit, make_init_independent_of_sharding
 
 
 def initialisers(spec):

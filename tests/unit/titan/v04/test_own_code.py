@@ -24,12 +24,12 @@ from tests.helpers.team_project import ALONE, island_config, train_island
 from torchtitan_diloco import assets, cli
 from torchtitan_diloco.config import stored_defaults
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.store.migrations.defaults import defaults_of
+from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.model import outputs
 from torchtitan_diloco.titan.v04 import cpu as kernels
 from torchtitan_diloco.titan.v04 import differences
-from torchtitan_diloco.titan.v04.batches import as_microbatch
+from torchtitan_diloco.titan.v04.trainer import as_microbatch
 
 pytestmark = pytest.mark.ci
 CALLS = []

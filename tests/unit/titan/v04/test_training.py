@@ -9,18 +9,18 @@ from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.models.gpt_oss.moe import GptOssGroupedLinear
 
 from tests.helpers import checkpointed_island, islands, tiny
+from torchtitan_diloco.config.schema.ranges import NEW_TEXT_MODELS, TEXT_MODELS
 from torchtitan_diloco.config.schema.run import ModelConfig
-from torchtitan_diloco.config.schema.titan_names import NEW_TEXT_MODELS, TEXT_MODELS
 from torchtitan_diloco.island import muon
 from torchtitan_diloco.island.tensors import canonical_layout
 from torchtitan_diloco.store.dcp_metadata import has_stacked_projections, is_stacked
 from torchtitan_diloco.titan.model.loss import next_token_loss
 from torchtitan_diloco.titan.model.spec import model_spec
-from torchtitan_diloco.titan.v04 import hash_routing
+from torchtitan_diloco.titan.v04 import model as hash_routing
+from torchtitan_diloco.titan.v04.checkpoints import StoredFormat
 from torchtitan_diloco.titan.v04.cpu import DocSDPA
 from torchtitan_diloco.titan.v04.differences import MTPLoss
 from torchtitan_diloco.titan.v04.optim import Muon
-from torchtitan_diloco.titan.v04.stored_state import StoredFormat
 
 
 def test_a_plain_04_checkpoint_continues_with_its_optimizer(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.manifest import FORMAT_VERSION, Counts, FileRecord, Manifest, TokenizerRecord
 from torchtitan_diloco.slurm.sites.profiles import load_site
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.check.preflight import disk_space
+from torchtitan_diloco.workflows.check.preflight import paths
 from torchtitan_diloco.workflows.check.preflight.rows import Row
 
 SITE = """
@@ -273,4 +273,4 @@ def test_lustres_quotas_count(
     )
     monkeypatch.setattr(os, "getuid", lambda: 1000)
     monkeypatch.setattr(Path, "stat", lambda self, **_: os.stat_result((0, 0, 0, 0, 1000, 1000, 0, 0, 0, 0)))
-    assert list(disk_space.left_by_quota(tmp_path)) == [100 * 1024, 400 * 1024]
+    assert list(paths.left_by_quota(tmp_path)) == [100 * 1024, 400 * 1024]

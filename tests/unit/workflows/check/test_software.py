@@ -8,8 +8,8 @@ import pytest
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.slurm.sites.install import install_command
 from torchtitan_diloco.slurm.sites.profiles import load_site
+from torchtitan_diloco.slurm.sites.requirements import install_command
 from torchtitan_diloco.workflows.check.preflight.software import software_probes
 
 TESTED = {

@@ -12,7 +12,7 @@ from harness.real_run import QUICKSTART
 from tests.helpers import tiny
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.observe.reading import read_state
-from torchtitan_diloco.workflows.check.preflight.toolchain import explain_failure, toolchain_probe
+from torchtitan_diloco.workflows.check.preflight.software import explain_failure, toolchain_probe
 
 
 @pytest.mark.parametrize("missing", ["", "Triton is not", "C compiler", "Python.h"])

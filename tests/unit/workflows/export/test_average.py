@@ -13,7 +13,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.fragments import fingerprint
 from torchtitan_diloco.outer.history import lineage
-from torchtitan_diloco.outer.history.origin import Origin, Takeover
+from torchtitan_diloco.outer.history.lineage import Origin, Takeover
 from torchtitan_diloco.outer.history.rollback import Rollback, to_json
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD

@@ -40,7 +40,7 @@ from torchtitan_diloco.titan.checkpoint import warm_start
 from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.model.spec import run_model
 from torchtitan_diloco.util.versions import V04
-from torchtitan_diloco.workflows.export import formats
+from torchtitan_diloco.workflows.export import weights
 from torchtitan_diloco.workflows.export.model import BlankModel
 
 MODELS = ["llama3", "qwen3"]
@@ -56,7 +56,7 @@ def two_layers(config: RunConfig, converts: bool = True) -> ModelSpec:
 @pytest.fixture(scope="module", autouse=True)
 def short_models() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("torchtitan_diloco.titan.model.build.run_model", two_layers)
+        patch.setattr("torchtitan_diloco.titan.model.scoring.run_model", two_layers)
         yield
 
 
@@ -186,7 +186,7 @@ def read(folder: Path) -> dict[str, torch.Tensor]:
 def test_hugging_faces_names_and_shapes_are_the_adapters_and_lead_back(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(formats.write_safetensors, "__defaults__", (1_000_000,))
+    monkeypatch.setattr(weights.write_safetensors, "__defaults__", (1_000_000,))
     assert run.export(tmp_path / "out", "--format", "hf") == 0
     assert run.export(tmp_path / "own", "--format", "safetensors") == 0
     files = sorted(path.name for path in (tmp_path / "out").glob("*.safetensors"))
@@ -207,7 +207,7 @@ def test_a_checkpoint_of_torchtitan_is_one_file_and_a_large_one_few(
 ) -> None:
     assert run.export(tmp_path / "small", "--format", "dcp") == 0
     assert sorted(path.name for path in (tmp_path / "small").iterdir()) == [".metadata", "__0_0_0.distcp"]
-    monkeypatch.setattr(formats.write_dcp, "__defaults__", (6_000_000,))
+    monkeypatch.setattr(weights.write_dcp, "__defaults__", (6_000_000,))
     assert run.export(tmp_path / "large", "--format", "dcp") == 0
     assert 1 < len(list((tmp_path / "large").glob("*.distcp"))) < len(run.anchor) / 2
     held, _, _ = loaded(run, tmp_path / "large")
@@ -270,7 +270,7 @@ def test_a_tied_embedding_is_one_tensor_for_hugging_face_and_two_for_torchtitan(
     spec = tiny.tiny_model_spec(tied=True)
     if spec.state_dict_adapter is None:
         spec.state_dict_adapter = Llama3StateDictAdapter
-    monkeypatch.setattr("torchtitan_diloco.titan.model.build.run_model", lambda config, converts: spec)
+    monkeypatch.setattr("torchtitan_diloco.titan.model.scoring.run_model", lambda config, converts: spec)
     run = make_run(tmp_path / "run", "llama3", fragments=2)
     assert "lm_head.weight" not in run.anchor
     assert run.export(tmp_path / "own", "--format", "safetensors") == 0

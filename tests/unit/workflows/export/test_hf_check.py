@@ -18,12 +18,12 @@ from tests.helpers.team_project import train_island
 from torchtitan_diloco import cli
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.cli.generate import Generate, generate
-from torchtitan_diloco.config import hf_fields
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
-from torchtitan_diloco.workflows.check import checks, findings
+from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.export import hf_assets, weights
 from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers, write_assets
 
@@ -50,7 +50,7 @@ def describe(family, length=64, **changes):
     """Write the export of a model of transformers without its weights, and return the notes."""
     fields = {name: value for name, value in SIZES.items() if not name.endswith("_token_id")}
     fields |= {"model_type": family, **changes}
-    shape = replace(hf_fields.shape(fields), max_seq_len=length)
+    shape = replace(hf_config.shape(fields), max_seq_len=length)
     return write_assets(Path("source"), Path("hf"), shape, "float32", own_fields=fields, from_scratch=True)
 
 
@@ -194,7 +194,7 @@ def export_severities(text, *flags, purpose=findings.VALIDATE, has_begun=False):
     resolved = load_config("run.toml", flags)
     if has_begun:
         resolved = replace(resolved, defaults=resolved.defaults.as_begun())
-    purpose = replace(purpose, skips=tuple(each for each in checks.ALL if each is not checks.hf_export))
+    purpose = replace(purpose, skips=tuple(each for each in findings.ALL if each is not findings.hf_export))
     return [each.severity for each in findings.check(resolved, purpose)]
 
 

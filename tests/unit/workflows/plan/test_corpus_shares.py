@@ -10,7 +10,7 @@ from torchtitan_diloco.cli import hub, init, plan
 from torchtitan_diloco.data.divided.index import Division, File
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.samples.assignment import expand
-from torchtitan_diloco.workflows.plan.corpus_shares import side_by_side
+from torchtitan_diloco.workflows.plan.storage import side_by_side
 
 RUN = """
 model = { name = "llama3", n_layers = 1, hf_assets_path = "bundled:bpe2048" }

@@ -12,9 +12,9 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.util.units import size
 from torchtitan_diloco.workflows.plan import timing
 from torchtitan_diloco.workflows.plan.estimate import estimate
-from torchtitan_diloco.workflows.plan.gpu_memory import tensor_memory
-from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
+from torchtitan_diloco.workflows.plan.resources import tensor_memory
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
 
 REPO = Path(__file__).parents[4]

@@ -8,7 +8,7 @@ import pytest
 from harness.event_logs import EventLog
 from torchtitan_diloco.cli.plan import main
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.workflows.plan.link import parse_link
+from torchtitan_diloco.workflows.plan.links import parse_link
 
 REPO = Path(__file__).parents[4]
 SMALL = str(REPO / "benchmarks/debugmodel.toml")

@@ -7,9 +7,9 @@ import pytest
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.config.state_size import checkpoint_size
-from torchtitan_diloco.exchange.gossip.channel import MESSAGE_VALUES
+from torchtitan_diloco.exchange.gossip.session import MESSAGE_VALUES
 from torchtitan_diloco.outer.codec import make_codec
-from torchtitan_diloco.outer.merge.slices import FEW
+from torchtitan_diloco.outer.merge.merger import FEW
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.sites.profiles import load_site

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.workflows.run import devices
+from torchtitan_diloco.workflows.run import command
 
 CUDA, HIP, ROCR = (f"{name}_VISIBLE_DEVICES" for name in ("CUDA", "HIP", "ROCR"))
 
@@ -26,28 +26,28 @@ CUDA, HIP, ROCR = (f"{name}_VISIBLE_DEVICES" for name in ("CUDA", "HIP", "ROCR")
 def test_visible_gpus_are_divided(
     environment: dict[str, str], ranks: list[int], expected: list[dict[str, str]]
 ) -> None:
-    shares = devices.divide(devices.visible_gpus(environment), dict(enumerate(ranks)))
+    shares = command.divide(command.visible_gpus(environment), dict(enumerate(ranks)))
     assert [share.environment for share in shares.values()] == expected
 
 
 def test_only_ranks_of_different_nccl_groups_share_a_gpu() -> None:
-    one = devices.Gpus(("0",))
-    assert "islands share GPUs" in devices.describe(devices.divide(one, {0: 1, 1: 1}))
+    one = command.Gpus(("0",))
+    assert "islands share GPUs" in command.describe(command.divide(one, {0: 1, 1: 1}))
     with pytest.raises(UserError, match=r'an island needs 2 GPUs.*CUDA_VISIBLE_DEVICES=""'):
-        devices.divide(one, {0: 2})
+        command.divide(one, {0: 2})
     with pytest.raises(UserError, match='"nccl" needs 2 GPUs'):
-        devices.divide(one, {0: 1, 1: 1}, may_share=False)
+        command.divide(one, {0: 1, 1: 1}, may_share=False)
 
 
 def test_without_a_variable_torch_counts_the_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(devices, "DEVICE_FILES", [tmp_path])
+    monkeypatch.setattr(command, "DEVICE_FILES", [tmp_path])
     environment = {k: v for k, v in os.environ.items() if k not in (CUDA, HIP, ROCR)} | {
         "PYTHONPATH": str(tmp_path)
     }
     (tmp_path / "torch.py").write_text(
         "class accelerator: is_available, device_count = lambda: True, lambda: 3"
     )
-    assert devices.visible_gpus(environment).names == ("0", "1", "2")
+    assert command.visible_gpus(environment).names == ("0", "1", "2")
     (tmp_path / "torch.py").write_text("raise OSError('no libcuda')")
     with pytest.raises(UserError, match="no libcuda"):
-        devices.visible_gpus(environment)
+        command.visible_gpus(environment)

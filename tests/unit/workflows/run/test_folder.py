@@ -10,8 +10,14 @@ import pytest
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.run import folder as folder_module
-from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder, run_record
-from torchtitan_diloco.workflows.run.resume import Plan, decide, require_same_data
+from torchtitan_diloco.workflows.run.folder import (
+    DataIdentity,
+    Plan,
+    RunFolder,
+    decide,
+    require_same_data,
+    run_record,
+)
 
 
 def fill_the_disk(monkeypatch: pytest.MonkeyPatch, *, after: int = 0) -> None:

@@ -5,7 +5,7 @@ import pytest
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import await_lighthouse
-from torchtitan_diloco.workflows.run.rendezvous import rendezvous_of
+from torchtitan_diloco.workflows.run.server import rendezvous_of
 
 
 def config(folder: str = "", spools: tuple[str, ...] = ()) -> RunConfig:

@@ -18,7 +18,7 @@ import torch
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.transport import Joined
-from torchtitan_diloco.island.routing import Shards
+from torchtitan_diloco.island.sharding import Shards
 from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.entry.ranks import Entry

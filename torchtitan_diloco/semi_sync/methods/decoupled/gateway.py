@@ -7,32 +7,30 @@ from functools import partial
 
 import torch
 
-from torchtitan_diloco.data.reading.lease_walk import Spans
+from torchtitan_diloco.data.reading.walk import Spans
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
-from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
+from torchtitan_diloco.exchange.hub_client.state_transfer import Replayed
 from torchtitan_diloco.exchange.transport import Heal, LineageSuperseded, Outcome, Waiting
 from torchtitan_diloco.island.data_path import Gather, completed, gathered
 from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.fragments import averaged_names
 from torchtitan_diloco.outer.history.amendments import Amendment, Changes
 from torchtitan_diloco.outer.history.lineage import have_diverged
-from torchtitan_diloco.outer.moments import new_averages
 from torchtitan_diloco.outer.outcome import Failure
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.samples.assignment import furthest
-from torchtitan_diloco.outer.slots import ENDLESS
+from torchtitan_diloco.outer.slots import ENDLESS, new_averages
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.budget import MergedTokens
+from torchtitan_diloco.semi_sync.gateway_calls import REPORT_S, report
 from torchtitan_diloco.semi_sync.guard.deltas import round_fields
 from torchtitan_diloco.semi_sync.loop_state import LoopState
-from torchtitan_diloco.semi_sync.methods.decoupled.moment_forecast import MomentForecast
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedDelta
-from torchtitan_diloco.semi_sync.methods.decoupled.uplink import Uplink
+from torchtitan_diloco.semi_sync.methods.decoupled.uplink import MomentForecast, Uplink
 from torchtitan_diloco.semi_sync.pending import trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S
-from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
 from torchtitan_diloco.store.tape import TapeWriter, has_fused_rda, has_guard_slots
 from torchtitan_diloco.util.durations import UsualDuration
 from torchtitan_diloco.util.runtime import time

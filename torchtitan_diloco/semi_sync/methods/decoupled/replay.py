@@ -5,8 +5,8 @@ from typing import Any
 
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
-from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
+from torchtitan_diloco.exchange.hub_client.state_transfer import Replayed
 from torchtitan_diloco.outer.history.amendments import Changes
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan

@@ -11,10 +11,10 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from torchtitan_diloco.island.routing import Shards
+from torchtitan_diloco.island.sharding import Shards
 from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.history.rollback import generation_of
-from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.files import write_whole
 

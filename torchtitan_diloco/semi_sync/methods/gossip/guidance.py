@@ -7,20 +7,50 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from torchtitan_diloco.config.schema.gossip import GossipConfig
+from torchtitan_diloco.config.schema.semi_sync import GossipConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.gossip.channel import tensor_of
-from torchtitan_diloco.exchange.gossip.session import Session
+from torchtitan_diloco.exchange.gossip.session import Session, tensor_of
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.gossip import matching, select
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.methods.gossip.gossip_gateway import Gateway
-from torchtitan_diloco.semi_sync.methods.gossip.js_distance import draw_tokens, js_distance
-from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState, Mix2Plan
-from torchtitan_diloco.semi_sync.methods.gossip.turns import PROBE, RANKING
+from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
+from torchtitan_diloco.semi_sync.methods.gossip.state import PROBE, RANKING, Blocks, GossipState, Mix2Plan
 
 logger = logging.getLogger(__name__)
+
+# JOINED js_distance
+# Estimate the Jensen-Shannon distance between M models without exchanging their logits.
+#
+# With q the mean of the distributions p_m and r_m = p_m / q, the divergence H(q) - mean_m H(p_m) equals the expectation of
+# mean_m r_m log r_m over tokens drawn from q. Equally many draws from each p_m are a stratified sample of q. The estimate of
+# the divergence is therefore unbiased, and its terms lie in [0, log M] whatever the size of the vocabulary.
+#
+# Shape suffixes: M models, T positions, V vocabulary, K draws per model, S = M * K draws.
+
+DRAWS = 16
+"""Tokens that each model draws per position."""
+
+
+def draw_tokens(probs_TV: torch.Tensor, seed: int) -> torch.Tensor:
+    """Return int32 token ids of shape (T, K), one from each of K equally likely strata."""
+    offsets_TK = torch.rand(len(probs_TV), DRAWS, generator=torch.Generator().manual_seed(seed))
+    cumulative_TV = probs_TV.cumsum(-1)
+    quantiles_TK = (torch.arange(DRAWS) + offsets_TK) / DRAWS * cumulative_TV[:, -1:]
+    return torch.searchsorted(cumulative_TV, quantiles_TK, out_int32=True)
+
+
+def js_distance(probs_MTS: torch.Tensor) -> tuple[float, float]:
+    """Return the distance and its standard error, given every model's probabilities of all drawn tokens."""
+    probs_MTS = probs_MTS.double().clamp_min(1e-300)
+    ratios_MTS = probs_MTS / probs_MTS.mean(0)
+    terms_TS = torch.xlogy(ratios_MTS, ratios_MTS).mean(0)
+    distance = math.sqrt(max(0.0, terms_TS.mean().item()))
+    error = math.sqrt(terms_TS.var(-1).mean().item() / terms_TS.numel())
+    return distance, error / (2 * distance) if distance else 0.0
+
+
+# JOINED guidance
 
 L2_SAMPLES = 1 << 15  # parameters from which the L2 distance is estimated
 DIGITS = 6  # decisions use rounded distances, since logarithms differ between CPUs

@@ -20,19 +20,17 @@ from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
+from torchtitan_diloco.semi_sync.counters import log_skipped_steps
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.guard.deltas import round_fields
 from torchtitan_diloco.semi_sync.guard.loss import LossGuard, Verdict
-from torchtitan_diloco.semi_sync.methods.gossip.buffers import AveragedBuffers, Values
-from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
-from torchtitan_diloco.semi_sync.methods.gossip.gossip_gateway import Gateway
+from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards, count_merged, stretch_name
+from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
 from torchtitan_diloco.semi_sync.methods.gossip.guard import GossipGuard, is_rejected
 from torchtitan_diloco.semi_sync.methods.gossip.guidance import Guidance, initial_plan
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import digest_of
-from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState
-from torchtitan_diloco.semi_sync.methods.gossip.tokens import count_merged, stretch_name
+from torchtitan_diloco.semi_sync.methods.gossip.state import AveragedBuffers, Blocks, GossipState, Values
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
-from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.util.runtime import in_background, time
 
 logger = logging.getLogger(__name__)

@@ -9,24 +9,30 @@ from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.gossip.average import Average
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
-from torchtitan_diloco.exchange.gossip.session import Session
+from torchtitan_diloco.exchange.gossip.session import Average, Session
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.gossip import pair_of
 from torchtitan_diloco.outer.outliers import DeltaReport
-from torchtitan_diloco.outer.shares import weights
-from torchtitan_diloco.semi_sync.methods.gossip.buffers import AveragedBuffers, Values
+from torchtitan_diloco.outer.quorum import weights
+from torchtitan_diloco.semi_sync.methods.gossip.data import Contents, union
 from torchtitan_diloco.semi_sync.methods.gossip.guard import (
     Finding,
     findings_in,
     is_rejected,
     largest_history,
 )
-from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState, Mix2Plan
-from torchtitan_diloco.semi_sync.methods.gossip.tokens import Contents, union
-from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX1, MIX2, turn_of
+from torchtitan_diloco.semi_sync.methods.gossip.state import (
+    MIX1,
+    MIX2,
+    AveragedBuffers,
+    Blocks,
+    GossipState,
+    Mix2Plan,
+    Values,
+    turn_of,
+)
 
 logger = logging.getLogger(__name__)
 

@@ -1,15 +1,20 @@
 """The outer state of one island. Unlike DiLoCo's, it differs between islands."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 
+from torchtitan_diloco.net.inbox import Status
+from torchtitan_diloco.outer.delta import StepNorms
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
-from torchtitan_diloco.outer.norms import StepNorms
+from torchtitan_diloco.outer.optim.base import ROUNDING
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.util.runtime import threading
+
+# JOINED state
 
 FORMAT = 1
 
@@ -103,3 +108,81 @@ class GossipState:
 
     def _kinds(self) -> list[tuple[str, Blocks]]:
         return [("anchor", self.anchor), ("momentum", self.momentum), ("origin", self.origin)]
+
+
+# JOINED turns
+# Numbering of the exchanges. Every island passes through the stages of a round in this order.
+
+MIX1, PROBE, MIX2, RANKING = range(4)  # ranking takes one stage per block
+STAGES = 10_000
+
+
+def turn_of(round_: int, stage: int = MIX1) -> int:
+    return round_ * STAGES + stage
+
+
+def round_of(status: Status) -> int:
+    return status.turn // STAGES
+
+
+# JOINED buffers
+# Averaged buffers without a shared anchor (see ``outer.buffers``).
+#
+# They keep their places in the blocks, where their deltas and their momentum are zero. Each round replaces them with a
+# weighted mean of values that islands had, which travel in float32.
+
+Values = dict[str, torch.Tensor]
+"""Flat float32 tensors by the name of the buffer."""
+
+
+class AveragedBuffers:
+    """Reads and writes the averaged buffers in the gateway's blocks."""
+
+    def __init__(self, blocks: Mapping[str, Fragment]) -> None:
+        self._places = {
+            piece.spec.name: (name, piece.slice)
+            for name, block in blocks.items()
+            for piece in block.pieces
+            if piece.spec.is_averaged
+        }
+
+    def __bool__(self) -> bool:
+        return bool(self._places)
+
+    def read(self, flats: Blocks) -> Values:
+        """Return copies of the buffers in those blocks that ``flats`` has."""
+        return {name: view.clone() for name, view in self._views(flats).items()}
+
+    def write(self, flats: Blocks, values: Values) -> None:
+        for name, view in self._views(flats).items():
+            view.copy_(values[name])
+
+    def clear(self, deltas: Blocks) -> None:
+        for view in self._views(deltas).values():
+            view.zero_()
+
+    def replaced(self, flats: Blocks, values: Values) -> Blocks:
+        """Return the blocks with these buffers. ``flats`` stays as it is, because other threads may be reading it."""
+        copies = {block: flats[block].clone() for block in {block for block, _ in self._places.values()}}
+        self.write(copies, values)
+        return flats | copies
+
+    def rebased(self, local: Values, anchor: Blocks, mixed: Blocks) -> Values:
+        """Move the change since ``anchor`` onto ``mixed``, but not beyond both that and the ``local`` value."""
+        before = self._views(anchor)
+        rebased = {}
+        for name, base in self._views(mixed).items():
+            own = local[name]
+            moved = own - before[name] + base
+            rebased[name] = moved.clamp_(torch.minimum(own, base), torch.maximum(own, base))
+        return rebased
+
+    def steadied(self, values: Values, anchor: Blocks) -> Values:
+        """Keep the anchor where only rounding has changed a value, so that a constant table does not drift."""
+        return {
+            name: torch.where((values[name] - old).abs() <= ROUNDING * old.abs(), old, values[name])
+            for name, old in self._views(anchor).items()
+        }
+
+    def _views(self, flats: Blocks) -> Values:
+        return {name: flats[block][here] for name, (block, here) in self._places.items() if block in flats}

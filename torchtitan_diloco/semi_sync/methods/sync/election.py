@@ -3,17 +3,121 @@
 The election is a pure function of records that all islands share, so they reach the same result.
 """
 
-from collections.abc import Mapping, Sequence
+import hashlib
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
 import msgspec
 
-from torchtitan_diloco.outer.defaults import RunDefaults
+from torchtitan_diloco import __version__
+from torchtitan_diloco.errors import OtherRelease
+from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
+from torchtitan_diloco.outer.digest import link
 from torchtitan_diloco.outer.history.amendments import TOKENS, differing_values
 from torchtitan_diloco.outer.history.lineage import begins_with_others
-from torchtitan_diloco.outer.spec import describe_differences
-from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
+from torchtitan_diloco.outer.spec import RunDefaults, describe_differences
+from torchtitan_diloco.util.schema import convert
+
+# JOINED progress
+# Progress, lineage and current-slot counters of the ``sync`` method. No I/O.
+
+FORMAT = 1
+
+
+@dataclass(slots=True)
+class ProgressState:
+    """Progress state, identical on islands that ran the same steps on the same parameters.
+
+    Every rank has an equal copy, which only its training thread changes.
+
+    Attributes:
+        step: Completed inner steps.
+        slot: The next slot to close.
+        lineage: Hash chain over the steps.
+        origin, digest: Digests of the initial parameters and of those at the last slot.
+        positions: Stream positions (see ``outer.samples.assignment``).
+        share: Each island's share of the current slot, in steps.
+        tokens: Tokens of all islands in the current slot.
+    """
+
+    step: int = 0
+    slot: int = 0
+    tokens_total: int = 0
+    lineage: str = ""
+    origin: str = ""
+    digest: str = ""
+    positions: dict[str, int] = field(default_factory=dict)
+    share: dict[int, float] = field(default_factory=dict)
+    tokens: int = 0
+
+    @property
+    def identity(self) -> str:
+        """A key that is equal for identical histories."""
+        return hashlib.sha256(f"{self.origin} {self.lineage} {self.digest}".encode()).hexdigest()
+
+    def begin(self, step: int, slot: int, origin: str, positions: Mapping[str, int]) -> None:
+        """Start the run at ``step`` from pretrained parameters with this digest. See ``OuterState.begin``."""
+        self.step = step
+        self.slot = slot
+        self.origin = origin
+        self.tokens_total = 1  # so that pretrained weights win the election against random ones
+        self.positions = {name: position for name, position in positions.items() if position}
+        self.lineage = self._beginning
+
+    @property
+    def _beginning(self) -> str:
+        return link("", self.step, 0, self.origin, [], ())
+
+    def began_apart(self, other: "ProgressState") -> bool:
+        """Return whether both states are still at their pretrained weights, and these differ."""
+        both = all(account.lineage == account._beginning for account in (self, other))
+        return both and self.origin != other.origin
+
+    def made(self, step: int, islands: Collection[int], tokens: int, positions: Mapping[str, int]) -> None:
+        """Record a step of these islands, with ``tokens`` each, that advanced the streams to ``positions``."""
+        self.step = step
+        self.tokens_total += tokens * len(islands)
+        self.tokens += tokens * len(islands)
+        self.positions |= positions
+        for island in islands:
+            self.share[island] = self.share.get(island, 0.0) + 1 / len(islands)
+        read = hashlib.sha256(json.dumps(sorted(self.positions.items())).encode()).hexdigest()
+        self.lineage = link(self.lineage, step - 1, 0, read, sorted(islands), islands)
+
+    def close_slot(self, following: int, digest: str) -> None:
+        """Close the slot with this parameter digest and move to slot ``following``."""
+        self.slot = following
+        self.digest = digest
+        self.share = {}
+        self.tokens = 0
+
+    def weights(self) -> dict[int, float]:
+        """Return each island's share of the current slot's gradients. The shares sum to 1."""
+        steps = sum(self.share.values())
+        return {island: share / steps for island, share in sorted(self.share.items())}
+
+    def take(self, other: "ProgressState") -> None:
+        """Copy another progress state in place, because the method and its ``Quorum`` share this object."""
+        for name in self.__slots__:
+            setattr(self, name, getattr(other, name))
+
+    def to_json(self) -> dict[str, Any]:
+        values = {name: getattr(self, name) for name in self.__slots__}
+        share = {str(island): steps for island, steps in sorted(self.share.items())}
+        return {"format": FORMAT, **values, "positions": dict(sorted(self.positions.items())), "share": share}
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> "ProgressState":
+        """Parse the result of ``to_json``. Raises ValueError or KeyError if malformed."""
+        if data.get("format") != FORMAT:
+            raise ValueError(f"the account has format {data.get('format')!r}, this version reads {FORMAT}")
+        state: ProgressState = convert({name: data[name] for name in cls.__slots__}, cls, str_keys=True)
+        return state
+
+
+# JOINED election
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,3 +222,40 @@ def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str
         return None
     shown = describe_differences(values)
     return f"island {record.island} and island {reference.island} must agree on {shown}"
+
+
+# JOINED greeting
+# The first message of a new group, which tells the islands' releases. Only islands of one protocol exchange records.
+#
+# A quorum cannot leave an island out, so one of another release holds up the others until it goes.
+
+RELEASE = "torchtitan-diloco"
+"""Every release finds the others' protocol and version under this key of the greeting's settings."""
+
+
+def greeting(record: Record, *, is_training: bool) -> bytes:
+    """Return the island's greeting. A release without a protocol number takes it for a record.
+
+    That release exits if it finds a setting that differs, which only an island that ``is_training`` may bring about.
+    Any other adds a field, which makes that release print the field's name and try again.
+    """
+    advice = f"upgrade the islands of 0.9.0 or older to {__version__}"
+    message = record.to_json()
+    del message["defaults"]
+    release = {"protocol": PROTOCOL, "version": __version__, "advice": advice}
+    message["settings"] = {**record.settings, RELEASE: release}
+    if not is_training:
+        message[advice] = True
+    return json.dumps(message).encode()
+
+
+def mismatch_in(greetings: Iterable[bytes], island: int) -> OtherRelease | None:
+    """Return the error for ``island`` if another has a different protocol. Raises ValueError or KeyError."""
+    for message in map(json.loads, greetings):
+        release = message["settings"].get(RELEASE, {"protocol": UNNUMBERED, "version": ""})
+        if release["protocol"] != PROTOCOL:
+            there = f"island {message['island']}"
+            return other_release(
+                release["protocol"], release["version"], here=f"island {island}", there=there
+            )
+    return None

@@ -22,9 +22,9 @@ from torchtitan_diloco.island.replica import combine
 from torchtitan_diloco.outer.samples.assignment import held_streams, share_of
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.base import Discarded, SemiSync, Setup, register_semi_sync
-from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
+from torchtitan_diloco.semi_sync.counters import log_skipped_steps
+from torchtitan_diloco.semi_sync.methods.sync.election import ProgressState
 from torchtitan_diloco.semi_sync.methods.sync.quorum import Quorum
-from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)

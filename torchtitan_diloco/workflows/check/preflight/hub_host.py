@@ -12,13 +12,12 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError, os_reason
 from torchtitan_diloco.outer.merge.cost import merge_s
 from torchtitan_diloco.store.folder import HubPaths
-from torchtitan_diloco.util.paths import nearest_there
+from torchtitan_diloco.util.files import nearest_there
 from torchtitan_diloco.util.units import duration, size
 from torchtitan_diloco.workflows.check.preflight.rows import Outcome, Row
 from torchtitan_diloco.workflows.plan import resources
-from torchtitan_diloco.workflows.plan.hub_load import hub_load
 from torchtitan_diloco.workflows.plan.links import merge_rules
-from torchtitan_diloco.workflows.plan.merging import merge_cost
+from torchtitan_diloco.workflows.plan.merging import hub_load, merge_cost
 from torchtitan_diloco.workflows.plan.scenario import LEAST_STEP_S, Scenario
 
 MATRIX, MATRICES = (1024, 2048), 16

@@ -1,5 +1,6 @@
 """Check a compute node's GPUs, memory and local storage."""
 
+import math
 import os
 import re
 import shutil
@@ -18,15 +19,125 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.accelerator import has_allocated_gpus
 from torchtitan_diloco.island.lifecycle.lease import outlives_its_job
-from torchtitan_diloco.util.paths import nearest_there
+from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.util.files import nearest_there
 from torchtitan_diloco.util.units import size
 from torchtitan_diloco.util.versions import installed
-from torchtitan_diloco.workflows.check.preflight.fabric import node_fabric_probes
-from torchtitan_diloco.workflows.check.preflight.memory import node_memory_probe, slurm_number
 from torchtitan_diloco.workflows.check.preflight.paths import why_not_written
-from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row
-from torchtitan_diloco.workflows.check.preflight.software import driver_runs, inspect, version_rows
-from torchtitan_diloco.workflows.check.preflight.toolchain import toolchain_probe
+from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, output_of
+from torchtitan_diloco.workflows.check.preflight.software import (
+    driver_runs,
+    inspect,
+    toolchain_probe,
+    version_rows,
+)
+from torchtitan_diloco.workflows.plan.model_size import parameter_count
+from torchtitan_diloco.workflows.plan.resources import LESS_MEMORY, Bytes, job_memory, node_memory
+
+# JOINED memory
+# Compare an island's predicted host memory with that of its nodes.
+
+
+def slurm_number(name: str) -> int:
+    """Return the number in the variable SLURM_``name``, or 0."""
+    value = os.environ.get(f"SLURM_{name}", "")
+    return int(value) if value.isdecimal() else 0
+
+
+def node_memory_probe(config: RunConfig, nodes: int, ranks: int) -> Probe:
+    # --mem=0 allocates the whole node.
+    mebibytes = (
+        slurm_number("MEM_PER_NODE")
+        or slurm_number("MEM_PER_CPU") * slurm_number("CPUS_ON_NODE")
+        or slurm_number("MEM_PER_GPU") * slurm_number("GPUS_ON_NODE")
+        or math.inf
+    )
+    free = min(psutil.virtual_memory().available, mebibytes * 2**20)
+    needed = node_memory(config, parameter_count(config), nodes, ranks, gpus=slurm_number("GPUS_ON_NODE") > 0)
+    return _memory_probe(os.uname().nodename, free, "free", needed)
+
+
+def site_memory_probes(job: Job) -> list[Probe]:
+    """Build the probe for a login node, if the profile gives the size of a compute node."""
+    if not job.site.memory_gb:
+        return []
+    needed = job_memory(job, parameter_count(job.config))
+    return [_memory_probe(job.profile.name, job.site.memory_gb * 1e9, "per node", needed)]
+
+
+def _memory_probe(place: str, available: float, label: str, needed: Bytes) -> Probe:
+    def look(until: float) -> list[Row]:
+        total = sum(needed.values())
+        seen = f"{size(available)} {label}, and the island takes up to {size(total)} on its first node"
+        return [probe.row("ok" if total <= available else "warn", seen)]
+
+    probe = Probe("memory", "here", place, f"{LESS_MEMORY}, or ask for more memory", look)
+    return probe
+
+
+# JOINED fabric
+# Look for the OFI plug-in, without which NCCL and RCCL fall back to TCP on Slingshot.
+
+DEVICES = Path("/sys/class/cxi")
+"""The kernel's list of Slingshot adapters."""
+REMEDY = (
+    "load the site's aws-ofi-nccl or aws-ofi-rccl module in slurm.setup, or build slurm.image on the site's image "
+    "(docs/guides/slurm.md#install-on-a-cluster)"
+)
+
+
+def site_fabric_probes(job: Job) -> list[Probe]:
+    """Build the probe for a login node, which does not see what an image or the setup lines provide."""
+    if not _names_slingshot(job.site.nccl_ifname):
+        return []
+    return [_fabric_probe(job.nodes, deferred=bool(job.wanted.image or job.wanted.setup))]
+
+
+def node_fabric_probes(nodes: int) -> list[Probe]:
+    slingshot = DEVICES.exists() or _names_slingshot(os.environ.get("NCCL_SOCKET_IFNAME", ""))
+    return [_fabric_probe(nodes, deferred=False)] if slingshot else []
+
+
+def find_plugin() -> Path | None:
+    """Return the network plug-in that the dynamic linker would find for NCCL or RCCL."""
+    chosen = os.environ.get("NCCL_NET_PLUGIN", "").split(",")
+    suffixes = [f"-{name}" if name else "" for name in chosen]
+    names = [
+        *filter(None, chosen),
+        *(f"lib{ccl}-net{suffix}.so" for ccl in ("nccl", "rccl") for suffix in suffixes),
+    ]
+    folders = [*filter(None, os.environ.get("LD_LIBRARY_PATH", "").split(":")), "/usr/lib64", "/usr/lib"]
+    cached = (Path(line.rpartition(" => ")[2]) for line in output_of(["/sbin/ldconfig", "-p"]).splitlines())
+    paths = [
+        *(Path(folder, name) for folder in folders for name in names),
+        *(p for p in cached if p.name in names),
+    ]
+    return next(filter(os.path.isfile, paths), None)
+
+
+def _names_slingshot(interfaces: str) -> bool:
+    return interfaces.removeprefix("=").startswith("hsn")
+
+
+def _fabric_probe(nodes: int, deferred: bool) -> Probe:
+    def look(until: float) -> list[Row]:
+        if nodes == 1:
+            return [probe.row("ok", "not needed on one node")]
+        if deferred:
+            return [
+                probe.row(
+                    "ok", "not checked: each job looks for it, after slurm.setup and inside slurm.image"
+                )
+            ]
+        if plugin := find_plugin():
+            return [probe.row("ok", str(plugin))]
+        return [probe.row("warn", "not found: collectives between nodes will use TCP, which is much slower")]
+
+    probe = Probe("OFI plug-in", "here", "Slingshot", REMEDY, look)
+    return probe
+
+
+# JOINED node
 
 NO_LIBRARY = 12
 """Exit code of nvidia-smi: a container without the driver's library."""

@@ -1,24 +1,31 @@
 """Checks that run on a login node, without a GPU or network access."""
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import transport_traits
-from torchtitan_diloco.net.reachability import missing_rendezvous, needs_hub
-from torchtitan_diloco.net.run_key import RunKey
-from torchtitan_diloco.net.tokens import require_files
+from torchtitan_diloco.net.reachability import missing_rendezvous, needs_hub, needs_lighthouse
+from torchtitan_diloco.net.tokens import RunKey, require_files
+from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
 from torchtitan_diloco.slurm.client import Refused, try_out
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import directives
 from torchtitan_diloco.slurm.sites.profiles import Profile
 from torchtitan_diloco.slurm.sites.requirements import config_at, transport_errors
-from torchtitan_diloco.workflows.check.preflight.disk_space import disk_space_probe, purge_probe
-from torchtitan_diloco.workflows.check.preflight.fabric import site_fabric_probes
-from torchtitan_diloco.workflows.check.preflight.memory import site_memory_probes
-from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row
+from torchtitan_diloco.workflows.check.preflight.gloo import gloo_probes
+from torchtitan_diloco.workflows.check.preflight.hub import hub_probes, spool_probes
+from torchtitan_diloco.workflows.check.preflight.node import (
+    is_first_node,
+    site_fabric_probes,
+    site_memory_probes,
+)
+from torchtitan_diloco.workflows.check.preflight.paths import disk_space_probe, purge_probe
+from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look
 from torchtitan_diloco.workflows.check.preflight.software import software_probes
-from torchtitan_diloco.workflows.check.preflight.spool import spool_probes
+
+# JOINED purposes
 
 
 def site_probes(job: Job, near: Path) -> list[Probe]:
@@ -105,3 +112,41 @@ def _token_probe(config: RunConfig) -> Probe:
 
     probe = Probe("token", "here", config.transport.token_file, "", check)
     return probe
+
+
+# JOINED network
+# Check an island's outgoing and incoming connections.
+
+LIMIT_S = 8.0
+"""Time limit for all network checks; the command stays under ten seconds including startup."""
+
+
+def network_rows(config: RunConfig, run: RunConfig, wait_s: float = 0.0) -> list[Row]:
+    """Check island ``config`` of ``run``, allowing ``wait_s`` extra seconds for the other islands' preflights."""
+    return look(network_probes(config, run), time.monotonic() + LIMIT_S + wait_s)
+
+
+def node_network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
+    """Build the probes of this node. The first node makes an island's connections, unless each has a gateway."""
+    if is_first_node():
+        return network_probes(config, run)
+    has_gateway = config.island.gateways != 1 and config.transport.traits.hub_http
+    return hub_probes(config) if has_gateway else []
+
+
+def network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
+    if needs_lighthouse(config):
+        return gloo_probes(config, run)
+    if needs_hub(config) and not config.transport.traits.hub_link:
+        return hub_probes(config) if config.transport.traits.hub_http else spool_probes(config)
+    return [_nothing(config)]
+
+
+def _nothing(config: RunConfig) -> Probe:
+    method, kind = config.semi_sync.method, config.transport.kind
+    if kind in SHIPPED[TRANSPORT] or config.semi_sync.traits.standalone:
+        seen = f'no connections are needed with method "{method}" and transport "{kind}"'
+    else:
+        seen = f'the connections of the plug-in transport "{kind}" are not checked'
+    row = Row("network", "out", "", "ok", seen)
+    return Probe(row.name, row.way, row.place, "", lambda until: [row])

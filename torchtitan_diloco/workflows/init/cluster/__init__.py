@@ -6,10 +6,10 @@ from tempfile import TemporaryDirectory
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.sites.profiles import folders
-from torchtitan_diloco.workflows.init.cluster import contents, islands, optimizer, prediction, sizing
+from torchtitan_diloco.workflows.init.cluster import contents, islands, sizing
+from torchtitan_diloco.workflows.init.cluster import planner as prediction
 from torchtitan_diloco.workflows.init.cluster.planner import Planner
-from torchtitan_diloco.workflows.init.draft import Draft
-from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 from torchtitan_diloco.workflows.init.site_folder import AT_EACH_SITE, CHAIN, PROGRAM
 
 
@@ -40,7 +40,7 @@ def build(recipe: Draft, inputs: Inputs) -> Draft:
         model = planner.config(draft)
         contents.add_corpus(draft, model)
         sizing.choose_budget(draft, inputs, model)
-        optimizer.choose(draft, model)
+        sizing.choose_optimizer(draft, model)
         islands.add_transport(draft, inputs, profiles)
         islands.add_islands(draft, inputs, profiles, model)
         draft = sizing.fitted_to_sites(draft, planner, inputs)

@@ -11,20 +11,58 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.config.parsing.shell_words import double_quoted
+from torchtitan_diloco.config.parsing.expansion import (
+    Undefined,
+    UnsupportedSyntax,
+    double_quoted,
+    escape,
+    expand,
+)
 from torchtitan_diloco.config.schema.catalog import unknown_model
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import VOCABULARY_FILES
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.workflows.init import model, tokenizer
-from torchtitan_diloco.workflows.init.cluster import site_paths
-from torchtitan_diloco.workflows.init.cluster.optimizer import LARGE_FROM
-from torchtitan_diloco.workflows.init.draft import Draft
-from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.init import model
+from torchtitan_diloco.workflows.init import text as tokenizer
+from torchtitan_diloco.workflows.init.cluster.sizing import LARGE_FROM
+from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 from torchtitan_diloco.workflows.init.site_folder import PROGRAM, path_argument
 from torchtitan_diloco.workflows.init.text import format_of
 from torchtitan_diloco.workflows.plan.model_size import approximate_shape, parameter_count
+
+# JOINED site_paths
+# Paths that the user gives for the sites, where ``~`` and variables such as $SCRATCH have the sites' values.
+
+
+def written(given: str) -> str:
+    """Return the path as a run's file holds it.
+
+    It stays literal if it exists here under that very name, or if a shell would do more than expand it.
+    """
+    try:
+        expand(given)
+    except UnsupportedSyntax:
+        return escape(given)
+    except Undefined:
+        pass
+    return escape(given) if os.path.exists(given) else given
+
+
+def here(given: str) -> str:
+    """Return what the path means on this machine; "" if it needs a variable or a user that is unknown here."""
+    try:
+        return expand(written(given))
+    except Undefined:
+        return ""
+
+
+def is_explicit(given: str) -> bool:
+    """Return whether the text can only be a path, and not a flavor or a name on the Hugging Face Hub."""
+    return given.startswith(("/", "~", "./", "../")) or "$" in given
+
+
+# JOINED contents
 
 RECIPE_TOKENIZER = "HuggingFaceTB/SmolLM2-135M"
 TOKENIZERS = {"llama3": "meta-llama/Llama-3.1-8B", "qwen3": "Qwen/Qwen3-8B"}
@@ -94,13 +132,13 @@ def corpus_commands(draft: Draft, inputs: Inputs) -> list[str]:
     else:
         text = f"{PUBLIC_FOLDER}/sample/10BT"
         commands.append(PUBLIC_DOWNLOAD)
-    given = path_argument(site_paths.written(text), expand=True)
+    given = path_argument(written(text), expand=True)
     words = [PROGRAM, "data", "prepare", "--input", given]
     words += ["--tokenizer", path_argument(draft.get("model.hf_assets_path"), expand=True)]
     words += ["--seq-len", str(draft.get("training.seq_len")), "--bos", "tokenizer"]
     if inputs.text_key != "text":
         words += ["--text-key", shlex.quote(inputs.text_key)]
-    if form := inputs.format or _local_format(site_paths.here(text), inputs.text_key):
+    if form := inputs.format or _local_format(here(text), inputs.text_key):
         words += ["--format", form]
     (source,) = draft.get("data.sources")
     output = double_quoted(source["path"])
@@ -125,7 +163,7 @@ def _local_format(text: str, text_key: str) -> str | None:
 def _is_folder(given: str) -> bool:
     """Return whether an option names a folder, here or at the sites."""
     is_nested = "/" in given and not re.fullmatch(HUB_NAME, given)
-    return site_paths.is_explicit(given) or is_nested or os.path.exists(given)
+    return is_explicit(given) or is_nested or os.path.exists(given)
 
 
 def _choose_tokenizer(draft: Draft, given: str | None, default: str) -> list[str]:
@@ -148,8 +186,8 @@ def _choose_tokenizer(draft: Draft, given: str | None, default: str) -> list[str
 
 def _use_tokenizer_folder(draft: Draft, given: str) -> list[str]:
     """Set a tokenizer's path, and the size of the vocabulary if this machine has the tokenizer too."""
-    path = site_paths.written(given)
-    local = site_paths.here(given)
+    path = written(given)
+    local = here(given)
     if os.path.basename(path) in VOCABULARY_FILES:
         path = os.path.dirname(path) or "."
     commands = []
@@ -174,7 +212,7 @@ def _use_repository(draft: Draft, name: str) -> list[str]:
 
 def _use_folder(draft: Draft, given: str, config_file: str | None) -> list[str]:
     """Continue the model in a folder. If only the sites have it, ``config_file`` gives its shape."""
-    path = site_paths.written(given)
+    path = written(given)
     if config_file:
         try:
             shape = hf_config.model_settings(Path(os.path.expanduser(config_file)))
@@ -182,7 +220,7 @@ def _use_folder(draft: Draft, given: str, config_file: str | None) -> list[str]:
             raise UserError(f"--hf-config: {error}") from error
         _continue_model(draft, shape, path)
         return []
-    local = site_paths.here(given)
+    local = here(given)
     if not os.path.isdir(local):
         raise UserError(
             f"--model: there is no folder {given!r} on this machine; if only the sites have it, copy its "

@@ -9,12 +9,10 @@ from urllib.parse import urlsplit
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup.certificates import require_hosts
-from torchtitan_diloco.slurm.sites.profiles import Profile, load_site
-from torchtitan_diloco.slurm.sites.schema import Site
+from torchtitan_diloco.slurm.sites.profiles import Profile, Site, load_site
 from torchtitan_diloco.store.folder import island_name
-from torchtitan_diloco.util.listening import url_of
-from torchtitan_diloco.workflows.init.draft import Draft
-from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.util.network import url_of
+from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
 from torchtitan_diloco.workflows.plan.scenario import per_island
 

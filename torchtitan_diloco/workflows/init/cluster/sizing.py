@@ -2,24 +2,154 @@
 
 import math
 from copy import deepcopy
+from typing import Any
 
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.util.times import seconds
-from torchtitan_diloco.util.units import duration
-from torchtitan_diloco.workflows.init.cluster import batches
-from torchtitan_diloco.workflows.init.cluster.corpus_shares import add_shares
-from torchtitan_diloco.workflows.init.cluster.optimizer import rounded, warmup_steps
+from torchtitan_diloco.util.units import duration, seconds, size
 from torchtitan_diloco.workflows.init.cluster.planner import Planner
-from torchtitan_diloco.workflows.init.draft import Draft
-from torchtitan_diloco.workflows.init.inputs import Inputs
+from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 from torchtitan_diloco.workflows.plan.estimate import estimate
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
-from torchtitan_diloco.workflows.plan.saving import ample_interval
-from torchtitan_diloco.workflows.plan.scenario import Scenario
-from torchtitan_diloco.workflows.plan.storage import storage
+from torchtitan_diloco.workflows.plan.resources import capacity, gpu_memory
+from torchtitan_diloco.workflows.plan.scenario import Scenario, is_fabric_bound
+from torchtitan_diloco.workflows.plan.storage import MARGIN, propose, storage
+from torchtitan_diloco.workflows.plan.timing import ample_interval
+
+# JOINED optimizer
+# Choose a cluster run's learning rate, and the safeguards of a large model.
+
+LARGE_FROM = 1e9
+"""A model with this many parameters gets the sequence length, z-loss, decay exemption and warm-up of the 14B recipes."""
+REFERENCE_PARAMETERS = 8e9
+REFERENCE_LR = 3e-4
+SCALING = 0.4
+"""A rule of thumb: an island's batch grows, and the learning rate falls, with this power of the size."""
+PRETRAINED_SHARE = 1 / 3
+"""A rule of thumb: a pretrained model gets this share of the rate that suits its size and batch from scratch."""
+Z_LOSS = 1e-4
+WITHOUT_DECAY = "tok_embeddings|norm"
+WARMUP_STEPS = 2000
+WARMUP_SHARE = 0.02
+LARGE_WARMUP_SHARE = 0.1
+"""The warm-up takes at most these shares of a run."""
+
+
+def choose_optimizer(draft: Draft, model: RunConfig) -> None:
+    """Set the rate, the z-loss and the parameter groups. The batch comes later, since z-loss needs GPU memory."""
+    parameters = parameter_count(model)
+    lr = REFERENCE_LR * (REFERENCE_PARAMETERS / parameters) ** SCALING
+    if model.checkpoint.initial_load_path:
+        draft.put(
+            "optimizer.lr", rounded(PRETRAINED_SHARE * lr), "a third of the rate from scratch, not tuned"
+        )
+    else:
+        draft.put("optimizer.lr", rounded(lr), "a rule of thumb for this size, not tuned")
+    if parameters >= LARGE_FROM:
+        draft.put("loss.z_loss", Z_LOSS, "keeps the output logits from drifting")
+        draft.put(
+            "optimizer.param_groups",
+            [{"pattern": WITHOUT_DECAY, "weight_decay": 0.0}],
+            "decay would erase the embeddings of rare tokens",
+        )
+
+
+def warmup_steps(steps: int, parameters: int) -> int:
+    share = LARGE_WARMUP_SHARE if parameters >= LARGE_FROM else WARMUP_SHARE
+    return min(math.ceil(rounded(share * steps)), WARMUP_STEPS)
+
+
+def rounded(value: float) -> float:
+    """Round to two significant digits."""
+    return float(f"{value:.1e}")
+
+
+# JOINED batches
+# Choose each island's batch, and a layout in which it fits the GPUs.
+
+REFERENCE_BATCH_TOKENS = 1.3e6
+FACTORS = (2, 3, 4, 6, 8)
+"""The multiples of the usual batch that are tried for a slow link."""
+CRITICAL_BATCH_TOKENS = 0.0471 * 2048
+CRITICAL_POWER = 0.462
+"""The critical batch is that many tokens times this power of the budget (Power Lines, arXiv 2505.13738, Figure 1)."""
+CRITICAL_SHARE = 1 / 3
+"""The share of the critical batch that all islands together may reach. At the whole, a run needs twice the tokens."""
+MOST_BATCH_TOKENS = 2**24
+"""The largest batch of Llama 3 (arXiv 2407.21783, section 3.4.1)."""
+GPU_SHARE = 0.85
+"""The share of a GPU's memory to plan for. The rest covers an error of the estimate."""
+LOCAL_BATCHES = (8, 4, 2, 1)
+LAYOUTS: tuple[dict[str, Any], ...] = (
+    {},
+    {"parallelism.fsdp_reshard_after_forward": "never"},
+    {"activation_checkpoint.mode": "full"},
+)
+"""Ways to run an island, the simplest first. The second needs less of the fabric, and the third less GPU memory."""
+
+
+def choose_batches(draft: Draft, scenario: Scenario, factor: int) -> None:
+    """Give the islands ``factor`` times their usual batches, in layouts that fit the GPUs and, if possible, the fabric."""
+    chosen = [_layout(scenario, island, factor) for island in range(len(scenario.islands))]
+    for key in dict.fromkeys(key for settings in chosen for key in settings):
+        draft.put_for_islands(key, [settings.get(key) for settings in chosen])
+
+
+def larger_factors(scenario: Scenario) -> list[int]:
+    """Return the `FACTORS` with which the scenario's batches together stay within the published range."""
+    assert scenario.config.training.tokens is not None
+    critical = CRITICAL_BATCH_TOKENS * scenario.config.training.tokens**CRITICAL_POWER
+    most = min(CRITICAL_SHARE * critical, MOST_BATCH_TOKENS)
+    total = sum(island.pace.tokens for island in scenario.islands)
+    return [factor for factor in FACTORS if factor * total <= most]
+
+
+def _layout(scenario: Scenario, number: int, factor: int) -> dict[str, Any]:
+    tokens = REFERENCE_BATCH_TOKENS * (scenario.parameters / REFERENCE_PARAMETERS) ** SCALING
+    sequences = 2 ** round(math.log2(tokens / scenario.config.training.seq_len))
+    job = scenario.islands[number].job
+    ranks = job.nodes * job.ranks
+    per_rank = factor * max(1, round(sequences / ranks))
+    candidates = [
+        {"training.local_batch_size": local, "training.global_batch_size": per_rank * ranks} | layout
+        for layout in LAYOUTS
+        for local in LOCAL_BATCHES
+        if per_rank % local == 0
+    ]
+    fitting = []
+    for settings in candidates:
+        island = scenario.changed(settings).islands[number]
+        needed = sum(gpu_memory(island.config, scenario.parameters, ranks).values())
+        if needed <= GPU_SHARE * (capacity(job.site) or math.inf):
+            if not is_fabric_bound(island.job, scenario.parameters):
+                return settings
+            fitting.append(settings)
+    return fitting[0] if fitting else candidates[-1]
+
+
+# JOINED corpus_shares
+# Give each site of a draft its share of the corpus.
+
+
+def add_shares(draft: Draft, planner: Planner, inputs: Inputs) -> None:
+    """Write the shares that `plan` proposes into the [[islands]] tables. Raises UserError."""
+    scenario = planner.scenario(draft)
+    (source,) = draft.get("data.sources")
+    proposals = propose(scenario, estimate(scenario), inputs.queued)
+    for each in proposals:
+        draft.put_for_island(each.island, "data.sources", [source | {"share": each.share}])
+    listed = ", ".join(
+        f"{site} {size(each.bytes)}" for site, each in zip(inputs.sites, proposals, strict=True)
+    )
+    draft.remarks.append(
+        f"Shares: {listed}, with a margin of {MARGIN - 1:.0%}, if the run reads the corpus once. For a larger corpus, "
+        "`plan` proposes smaller shares where its first part is prepared."
+    )
+
+
+# JOINED sizing
 
 TOKENS_PER_PARAMETER = 20
 SYNC_EVERY = "semi_sync.sync_every"
@@ -56,7 +186,7 @@ def fitted_to_sites(draft: Draft, planner: Planner, inputs: Inputs) -> Draft:
     """
     best = _with_sync(draft, planner, 1)
     # A step time that the user gives is that of one batch.
-    for factor in () if planner.step_s else batches.larger_factors(planner.scenario(best)):
+    for factor in () if planner.step_s else larger_factors(planner.scenario(best)):
         if best.get(SYNC_EVERY) <= FIRST_SYNC[SYNC_EVERY]:
             break
         larger = _with_sync(draft, planner, factor)
@@ -77,7 +207,7 @@ def _with_sync(original: Draft, planner: Planner, factor: int) -> Draft:
         draft.put(key, value)
     most = math.ceil(parameter_count(planner.config(draft)) / PARAMETERS_PER_FRAGMENT)
     draft.put("semi_sync.fragments", min(most, draft.get("semi_sync.fragments")))
-    batches.choose(draft, planner.scenario(draft), factor)
+    choose_batches(draft, planner.scenario(draft), factor)
     islands = planner.scenario(draft).islands
     draft.put("compile.enable", all(island.job.site.accelerator != "none" for island in islands))
     if draft.get("hub.mirrors"):

@@ -14,8 +14,7 @@ import psutil
 from torchtitan_diloco.observe.goodput import InjectedFault
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
 from torchtitan_diloco.util.files import Lines
-from torchtitan_diloco.workflows.run.chaos.kinds import EVERYBODY
-from torchtitan_diloco.workflows.run.chaos.plan import Fault, Plan
+from torchtitan_diloco.workflows.run.chaos.plan import EVERYBODY, Fault, Plan
 from torchtitan_diloco.workflows.run.launch import RUN_ID
 from torchtitan_diloco.workflows.run.server import Kind, LocalServer
 from torchtitan_diloco.workflows.run.signals import StopRequests

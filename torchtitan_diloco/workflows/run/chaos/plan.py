@@ -5,10 +5,30 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.workflows.run.chaos.kinds import EVERYBODY, NEED_HUB, Kind
+
+# JOINED kinds
+# Fault kinds.
+
+Kind = Literal["kill", "freeze", "walltime", "meeting", "cut", "slow", "nan", "disk_full"]
+"""Fault to inject:
+    kill: SIGKILL to all processes of an island.
+    freeze: SIGSTOP to its trainers.
+    walltime: SIGTERM to its trainers, which save and exit.
+    meeting: SIGKILL to the Lighthouse or hub.
+    cut: Silently block traffic between an island and the hub.
+    slow: Throttle that traffic.
+    nan: Set one weight of an island to NaN.
+    disk_full: Prevent an island's trainers from growing any file.
+"""
+
+EVERYBODY = ("meeting",)
+NEED_HUB = ("cut", "slow")
+"""Faults that act on the proxy between an island and the hub. Gloo islands connect directly and have no proxy."""
+
+# JOINED plan
 
 KINDS: tuple[str, ...] = get_args(Kind)
 SHORTEST_S, LONGEST_S = 2.0, 15.0

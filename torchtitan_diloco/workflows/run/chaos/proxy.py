@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from torchtitan_diloco.util.port_file import write_port
+from torchtitan_diloco.util.network import write_port
 
 PIECE = 16 << 10
 

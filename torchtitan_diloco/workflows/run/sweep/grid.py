@@ -10,14 +10,13 @@ from typing import Any
 
 import tomli
 
-from torchtitan_diloco.config.parsing.limits import MAX_FILE_BYTES, too_deep
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
-from torchtitan_diloco.config.parsing.suggestions import unknown_key
-from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
+from torchtitan_diloco.config.parsing.toml_text import MAX_FILE_BYTES, too_deep
+from torchtitan_diloco.config.parsing.values import WrongValue, parse_text, unknown_key
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.validation.errors import Problems
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.plugin_options import is_option
+from torchtitan_diloco.outer.registry import is_option
 
 Axes = dict[str, list[str]]
 """Dotted key -> its values, as command-line text."""

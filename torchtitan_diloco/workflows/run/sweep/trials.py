@@ -12,9 +12,9 @@ from typing import Literal
 import msgspec
 
 from torchtitan_diloco.config.defaults import can_keep_pace
-from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import island_folder, run_folder
-from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS
 from torchtitan_diloco.config.schema.fields import get, keys, options, put
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -23,11 +23,11 @@ from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, UserError, unwri
 from torchtitan_diloco.observe.reading import run_events
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
-from torchtitan_diloco.observe.views.held_out import lacks_final_validation
+from torchtitan_diloco.observe.views.losses import lacks_final_validation
 from torchtitan_diloco.observe.views.tokens import accounts_of
-from torchtitan_diloco.outer.plugin_options import is_option
+from torchtitan_diloco.outer.registry import is_option
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
-from torchtitan_diloco.store.migrations.sweep_runs import edition_2, settings_before_1_0
+from torchtitan_diloco.store.migrations.settings import edition_2, settings_before_1_0
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.workflows.run.folder import DataIdentity
 from torchtitan_diloco.workflows.run.launch import DEVICE_DEFAULTS, Dependencies, Request, launch
