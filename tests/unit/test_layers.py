@@ -16,76 +16,42 @@ from packaging.version import Version
 PACKAGE = "torchtitan_diloco"
 ROOT = Path(__file__).parents[2] / PACKAGE
 
-# Higher may import lower. Layers with the same number may not import one another, except SIDE ones.
-RANK = {
-    "__main__": 15,
-    "api": 15,
-    "cli": 14,
-    "selftest": 13,
-    "starting": 13,
-    "sweep": 13,
-    "launcher": 12,
-    "config_registry": 11.6,
-    "train": 11,
-    "findings": 10.5,
-    "configure": 10,
-    "preflight": 10,
-    "export": 10,
-    "trainer": 9,
-    "planning": 9,
-    "titan": 8,
-    "semi_sync": 7,
-    "island": 6,
-    "slurm": 6,
-    "exchange": 5,
-    "hub": 5,
-    "sites": 5,
-    "net": 4,
-    "outer_factory": 3.5,
-    "assets": 3,
-    "checkpoint": 3,
-    "config": 3,
-    "data": 3,
-    "observe": 3,
-    "store": 2.5,
-    "outer": 2,
-    "address": 2,
-    "listening": 2,
-    "user_command": 2,
-    "durable": 1,
-    "durations": 1,
-    "errors": 1,
-    "keepalive": 1,
-    "paths": 1,
-    "process": 1,
-    "runtime": 1,
-    "standalone": 1,
-    "units": 1,
-    "__init__": 1,
-}
-SIDE = {"assets", "data", "checkpoint", "config", "observe"}
-# The modules through which lower layers may ask TorchTitan.
-TITAN_FOR_ALL = tuple(
-    f"{PACKAGE}.titan.{name}" for name in ("utils", "generate_catalog", "tensors", "version")
-)
-FAST = (
-    "findings",
-    "api",
+# From the lowest layer up. A module imports only from earlier rows, so the names of one row do not import each other.
+LAYERS = [
+    "__init__ errors standalone",
+    "assets",
+    "util",
+    "outer",
+    "store",
     "config",
     "observe",
-    "planning",
-    "preflight",
-    "sites",
-    "slurm",
+    "data",
+    "net",
+    "exchange hub island slurm",
+    "semi_sync",
+    "titan",
+    "trainer",
+    "configure",
+    "workflows",
+    "train",
+    "config_registry",
     "cli",
-    "launcher",
-    "selftest",
-    "starting",
-    "sweep",
-    "errors",
-    "__init__",
-    "__main__",
-)
+    "api __main__",
+]
+RANK = {name: rank for rank, row in enumerate(LAYERS) for name in row.split()}
+# Training code knows neither the hub's side nor Slurm's, although both lie below it.
+APART = {(own, other) for own in ("semi_sync", "titan") for other in ("hub", "slurm")}
+# The same order within two packages.
+PARTS = {
+    "hub": """__init__ remote_tensor storage core restarts spool_sites setup http workers speed health watches reports
+        operator_routes spool server""",
+    "workflows": "__init__ plan export check run init",
+}
+# The modules through which lower layers may ask TorchTitan.
+TITAN_FOR_ALL = (f"{PACKAGE}.titan.utils", f"{PACKAGE}.titan.generate_catalog")
+FAST = ("api", "cli", "config", "errors", "observe", "slurm", "workflows", "__init__", "__main__")
+# Commands import these only when they need the weights.
+EXPORT = f"{PACKAGE}.workflows.export"
 TORCHRUN = f"{PACKAGE}.launcher.torchrun"  # a program of its own, which no command imports
 SLOW_IMPORTS = {"torch", "numba", "torchtitan", "torchft", "torchdata", "datasets", "transformers"}
 PURE_FORBIDDEN = ("torch.distributed", "torchtitan", "torchft", "torchdata")
@@ -137,9 +103,7 @@ def layer_of(name: str) -> str | None:
 def upward(importer: str, imported: str) -> bool:
     if importer == imported:
         return False
-    if {importer, imported} <= SIDE:
-        return False
-    return RANK[importer] <= RANK[imported]
+    return RANK[importer] <= RANK[imported] or (importer, imported) in APART
 
 
 def starts_with(name: str, prefixes: tuple[str, ...]) -> bool:
@@ -246,37 +210,19 @@ def test_simulated_code_takes_time_and_threads_from_the_runtime():
     assert [each for each in imports if starts_with(each[1], ("time", "threading"))] == []
 
 
-def test_the_parts_of_the_hub_import_downwards():
-    order = [
-        "__init__",
-        "remote_tensor",
-        "storage",
-        "core",
-        "heartbeat",
-        "log_repeats",
-        "pings",
-        "restarts",
-        "spool_mirrors",
-        "spool_folders",
-        "setup",
-        "http",
-        "workers",
-        "speed",
-        "backlog",
-        "health",
-        "watches",
-        "reports",
-        "alerts",
-        "amendments",
-        "rollbacks",
-        "spool_parts",
-        "spool",
-        "server",
-    ]
-    rank = lambda name: order.index(name.split(".")[2])
-    inside = lambda name: name.startswith(f"{PACKAGE}.hub.")
+@pytest.mark.parametrize("package", PARTS)
+def test_the_parts_of_a_package_import_downwards(package):
+    rank = lambda name: PARTS[package].split().index(name.split(".")[2])
+    inside = lambda name: name.startswith(f"{PACKAGE}.{package}.")
     edges = [(m, i.name) for m in filter(inside, MODULES) for i in IMPORTS[m] if inside(i.name)]
     assert [(importer, name) for importer, name in edges if rank(name) > rank(importer)] == []
+
+
+def test_the_architecture_page_lists_the_layers_in_their_order():
+    table = (ROOT.parent / "docs" / "architecture.md").read_text().partition("## Layers")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| `(\w+)(?:/|\.py)` \|", table, re.MULTILINE)
+    assert set(rows) == RANK.keys() - {"__init__", "__main__"}
+    assert rows == sorted(rows, key=RANK.get, reverse=True)
 
 
 def cycle_in(graph: dict[str, set[str]]) -> list[str]:
@@ -298,26 +244,12 @@ def test_modules_have_no_import_cycle():
     assert cycle_in(graph) == []
 
 
-def test_side_layers_have_no_import_cycle_at_start():
-    edges = {
-        layer: {
-            target
-            for module, items in IMPORTS.items()
-            if module.split(".")[1] == layer
-            for item in items
-            if item.at_start and (target := layer_of(item.name)) in SIDE - {layer}
-        }
-        for layer in SIDE
-    }
-    assert cycle_in(edges) == []
-
-
 @pytest.mark.parametrize("module", [m for m in MODULES if m.split(".")[1] == "outer"])
 def test_outer_knows_neither_process_groups_nor_torchtitan(module):
     assert [i.name for i in IMPORTS[module] if starts_with(i.name, PURE_FORBIDDEN)] == []
 
 
-@pytest.mark.parametrize("module", [m for m in MODULES if m.split(".")[1] in FAST and m != TORCHRUN])
+@pytest.mark.parametrize("module", [m for m in MODULES if m.split(".")[1] in FAST and not starts_with(m, (EXPORT, TORCHRUN))])
 def test_configuration_and_commands_start_without_torch(module):
     assert {k: v for k, v in loaded_at_start(module).items() if k in SLOW_IMPORTS} == {}
 
@@ -342,7 +274,8 @@ def f():
     assert ("torchtitan_diloco.exchange.gloo", False) in seen
     assert cycle_in({"a": {"b"}, "b": {"c"}, "c": {"a"}}) and not cycle_in({"a": {"b", "c"}, "b": {"c"}})
     assert upward("outer", "exchange") and upward("outer", "config") and upward("train", "config_registry")
-    assert not upward("exchange", "outer") and not upward("config", "data")
+    assert upward("config", "data") and upward("hub", "exchange") and upward("semi_sync", "hub")
+    assert not upward("exchange", "outer") and not upward("data", "config")
     assert starts_with("torchtitan.trainer", PURE_FORBIDDEN) and not starts_with(
         "torchtitan_diloco", PURE_FORBIDDEN
     )

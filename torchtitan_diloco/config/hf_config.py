@@ -12,7 +12,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.ranges import TRANSFORMERS
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
-from torchtitan_diloco.config.schema.titan import SHAPE_KEYS, ModelConfig, Shape, custom_keys
+from torchtitan_diloco.config.schema.titan import SHAPE_KEYS, Shape, custom_keys
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import hf_obstacle
 

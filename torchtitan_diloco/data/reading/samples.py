@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided, load_division, typical_part
