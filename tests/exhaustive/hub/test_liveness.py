@@ -45,6 +45,8 @@ OPERATED_REGRESSIONS = (
 """Seeds of ``LosslessSearch``. The settings change a seed's timing, and so its faults."""
 SLOW_REPLAY = 2436
 """A seed in which no job of the usual length outlasts a site's replay of the result log."""
+UNREPORTED = 2615
+"""A seed in which a site is purged before it has reported tokens that the hub has merged."""
 
 
 def recovery_s(search):
@@ -113,7 +115,7 @@ def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp
     run_operated(tmp_path, seed)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=40, sweep=300))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=40, sweep=300, pinned=(UNREPORTED,)))
 def test_a_run_on_a_small_corpus_survives_its_operator(tmp_path, seed):
     run_operated(tmp_path, seed, kind=SmallSearch)
 

@@ -1,6 +1,5 @@
 """What became of a run's tokens, from the accounts of its islands."""
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from statistics import fmean
@@ -74,22 +73,24 @@ def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | 
     }
     unmerged = whole.pending + sum(doubtful.values())
     is_rounding = abs(more) <= len(accounts)
-    if hub is None or is_rounding or more > unmerged + _unreported(run):
+    has_lost_log = any(one.log_origin or one.unconfirmed_tokens for one in run.summaries().values())
+    if hub is None or is_rounding or (more > unmerged + _unreported(run) and not has_lost_log):
         return whole
-    more = min(more, unmerged)  # the rest counts once it is reported as trained
+    # The rest counts once it is reported as trained, but the last reports of a lost log may never have been sent.
+    never_reported = max(0, min(more - unmerged, round(_unreported(run)))) if has_lost_log else 0
+    more = min(more, unmerged)
     if more < 0 and hub.rollbacks:
         lost["rollback"] -= more
     not_lost = max(0, more - whole.pending)
     for cause, tokens in doubtful.items():
         lost[cause] -= min(tokens, not_lost)
         not_lost = max(0, not_lost - tokens)
-    return replace(whole, merged=whole.merged + more, lost=dict(+lost))
+    merged = whole.merged + more + never_reported
+    return replace(whole, trained=whole.trained + never_reported, merged=merged, lost=dict(+lost))
 
 
 def _unreported(run: Run) -> float:
     """Return the most tokens that the islands may have trained while their next reports are on the way."""
-    if any(one.log_origin or one.unconfirmed_tokens for one in run.summaries().values()):
-        return math.inf  # the last reports of a lost log may never have been sent
     return sum(
         report.summary.step_tokens * report.delay_s / report.summary.step_s
         for report in run.islands.values()
