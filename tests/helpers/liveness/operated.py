@@ -16,7 +16,7 @@ from tests.helpers.liveness.campaign import JOB_S, LIMIT_S, QUEUE_S, GlooSite
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, TRANSPORT
 from tests.helpers.liveness.paced import PacedCampaign
 from tests.helpers.liveness.search import Marking, with_defaults
-from tests.helpers.liveness.stored import MILESTONES, StoredSite
+from tests.helpers.liveness.stored import PUBLISHING, StoredSite
 from tests.helpers.liveness.undoing import Undoing
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.auditing.audit import audit_run
@@ -665,7 +665,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
     def publish(self, site):
         def call():
             publisher = site.island_publisher()
-            with following(MILESTONES, publisher, by_hand=True) as finish:
+            with following(PUBLISHING, publisher, by_hand=True) as finish:
                 finish(bool)
 
         self.note(f"`publish` runs at island {site.island.id}")

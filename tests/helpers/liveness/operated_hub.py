@@ -17,7 +17,7 @@ from tests.helpers.leasing_sites import ELASTIC, early_repeats
 from tests.helpers.liveness.actions import Operator
 from tests.helpers.liveness.reporting import ReportingDeployment, ReportingSite
 from tests.helpers.liveness.search import Marking, Search, searching, with_defaults
-from tests.helpers.liveness.stored import MILESTONES, StoredSite
+from tests.helpers.liveness.stored import PUBLISHING, StoredSite
 from tests.helpers.liveness.undoing import Undoing
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.exchange.hub_client.state_transfer import LEAST_SAVING_S, LogReader
@@ -28,6 +28,7 @@ from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
 from torchtitan_diloco.outer.history.rollback import since
+from torchtitan_diloco.store.folder import MILESTONES
 from torchtitan_diloco.store.milestones import MilestoneWriter, Progress, progress_in
 
 SAMPLES, MOST_EARLY = 512, 1 / 3
@@ -95,7 +96,7 @@ class OperatedSearch(Operator, Undoing, Search):
         """Note the rollbacks that reach the hub, and give it real milestones."""
         adopt, save = HubRun.adopt, Disk.save
         root = self.folder / "hub"
-        writer = MilestoneWriter(root / MILESTONES, 4 * self.config.sync_every, MILESTONES.keep)
+        writer = MilestoneWriter(root / MILESTONES, 4 * self.config.sync_every, PUBLISHING.keep)
 
         def observe_adopt(run, state):
             if state.generation > self.generation:
@@ -127,7 +128,7 @@ class OperatedSearch(Operator, Undoing, Search):
         """Run the milestone command for as long as each hub lives."""
         while not self.ended:
             hub = self.clock.wait_for(lambda: self.deployment.hub)
-            with following(MILESTONES, HubPublisher(root)):
+            with following(PUBLISHING, HubPublisher(root)):
                 self.clock.wait_for(lambda hub=hub: self.deployment.hub is not hub)
 
     def configure(self, config):

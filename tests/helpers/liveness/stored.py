@@ -15,6 +15,7 @@ from torchtitan_diloco.observe import milestone_command
 from torchtitan_diloco.observe.milestone_command import IslandPublisher, MilestoneCommand, following
 from torchtitan_diloco.store import rollbacks
 from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed, write_marker
+from torchtitan_diloco.store.folder import MILESTONES
 from torchtitan_diloco.store.milestones import MilestoneWriter
 from torchtitan_diloco.store.outer_state import write_outer
 from torchtitan_diloco.titan.checkpoint import milestones
@@ -24,7 +25,7 @@ from torchtitan_diloco.titan.checkpoint.selection import choose
 from torchtitan_diloco.util.process import CommandResult
 
 KEPT_CHECKPOINTS = 3
-MILESTONES = MilestonesConfig(command=["publish"])
+PUBLISHING = MilestonesConfig(command=["publish"])
 ASKED = {"load_step": -1, "exclude_from_loading": []}
 
 
@@ -106,7 +107,7 @@ class StoredSite:
         setup.checkpoints = self.checkpoints
         setup.on_rollback = self._roll_back
         is_publisher = self.publisher == self.island.id
-        writer = MilestoneWriter(self.checkpoints / MILESTONES, 2 * self.save_every, MILESTONES.keep)
+        writer = MilestoneWriter(self.checkpoints / MILESTONES, 2 * self.save_every, PUBLISHING.keep)
         other = None if is_publisher else self.publisher
         self._milestones = IslandMilestones(writer, method.progress, setup.trace, method.last_step, other)
         self._written = self._saved and (self._saved[0], json.loads(self._saved[1])["outer"])
@@ -115,7 +116,7 @@ class StoredSite:
         setup.trace.state("running")
         command = nullcontext(lambda _: None)
         if is_publisher:
-            command = following(MILESTONES, self.island_publisher(lambda: self._is_stopping))
+            command = following(PUBLISHING, self.island_publisher(lambda: self._is_stopping))
         self._is_stopping = False
         with command as finish:
             reason = super()._train(learner)
