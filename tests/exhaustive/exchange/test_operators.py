@@ -57,6 +57,7 @@ REGRESSIONS = (
 DEFAULT_REGRESSIONS = (
     2436,  # every model of a rolled-back run is lost, and its last member has kept its saved membership
     2522,  # the run is rolled back to a checkpoint from before its first slot
+    2654,  # without a budget, two islands wait for the whole interval of a ten times slower one
 )
 
 

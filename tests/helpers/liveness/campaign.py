@@ -286,7 +286,11 @@ class Campaign:
         has_trained = site.is_running and site.stepped_at > site.process.started and not site.has_no_data
         if not has_trained or site.done or site.method.loop.session.must_rejoin():
             return False
-        return self.clock.now - max(site.stepped_at, self.calm_since) > 3 * TRANSPORT.exchange_timeout_s
+        limit_s = 3 * TRANSPORT.exchange_timeout_s
+        if not self.config.keep_pace:  # a slot then waits for a slow member's whole interval
+            slowest_s = max(each.step_s for each in self.sites if each.is_running)
+            limit_s += self.config.sync_every * max(0.0, slowest_s - STEP_S)
+        return self.clock.now - max(site.stepped_at, self.calm_since) > limit_s
 
     def search(self, faults):
         for site in self.sites:
