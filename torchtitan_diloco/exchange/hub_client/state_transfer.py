@@ -29,6 +29,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord, state_key
 from torchtitan_diloco.net.hub_protocol import Admitted, Leave, PollLog, StateOffer
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.rollback import generation_of, standing
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Member
@@ -184,6 +185,12 @@ class DownloadedState:
     slot: int = 0  # its next slot
 
 
+def _have_one_initial_budget(state: OuterState, offered: StateOffer) -> bool:
+    """Pretrained weights take their budget from the island's file, which neither their key nor the log shows."""
+    mine = {each.id for each in state.amendments if not each.slot}
+    return mine == {each.id for each in agreed_in(offered.state) if not each.slot}
+
+
 class StateTransfer:
     """Downloads the hub's state. An interrupted download resumes.
 
@@ -282,7 +289,8 @@ class StateTransfer:
         last_progress = self._connection.last_progress
         try:
             # The log comes first, because a missed slot then costs one encoded result instead of a fragment's state.
-            received = self._replay(state, state_key(offered.state), joining=joining) if offered.log else 0
+            may_replay = offered.log and _have_one_initial_budget(state, offered)
+            received = self._replay(state, state_key(offered.state), joining=joining) if may_replay else 0
             if state.describe() != offered.state:
                 received += self._downloader.take(state, offered.to_json(), get, joining, self._clock)
                 self.log.took_state()
