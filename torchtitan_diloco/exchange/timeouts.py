@@ -1,10 +1,13 @@
-"""A timeout that counts from the last progress."""
+"""Time limits that all transports share: how long to wait for a transfer, and how long to stay after a stop request."""
 
 from collections.abc import Callable
 
 from torchtitan_diloco.util.runtime import time
 
-# JOINED timeouts
+TOGETHER_S = 2.0
+"""Allowed skew between the islands' stop signals, in addition to the current inner step."""
+MOST_S = 8.0
+"""The longest drain delay. torchrun kills 30 s after its SIGTERM, and a checkpoint is to be written in that time."""
 
 
 class Deadline:
@@ -28,20 +31,13 @@ class Deadline:
         return time.monotonic() > max(self._started, self._last_progress()) + self._timeout_s
 
 
-# JOINED drain_delay
-# Delay leaving, so that islands that are signalled at about the same time drain together.
-#
-# Islands notice a stop request only between inner steps. If one left immediately, the others would commit the open slots
-# without it. On resume it would be behind and lose the training since its last slot.
-
-TOGETHER_S = 2.0
-"""Allowed skew between the islands' stop signals, in addition to the current inner step."""
-MOST_S = 8.0
-"""torchrun kills 30 s after its SIGTERM, and a checkpoint is to be written in that time."""
-
-
 class DrainDelay:
-    """Determines how long an island remains a member after a stop request. Rank 0's transport owns it."""
+    """Determines how long an island remains a member after a stop request. Rank 0's transport owns it.
+
+    The delay lets islands that are signalled at about the same time drain together. They notice a stop request only
+    between inner steps. If one left immediately, the others would commit the open slots without it. On resume it would
+    be behind and lose the training since its last slot.
+    """
 
     def __init__(self) -> None:
         self._stepped = 0.0

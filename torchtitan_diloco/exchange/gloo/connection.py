@@ -34,16 +34,17 @@ from torchtitan_diloco.util.runtime import end_training_unless, start_thread, th
 
 logger = logging.getLogger(__name__)
 
-# JOINED pause_detector
-# Detect process stalls caused by a stop signal, machine suspension or CPU starvation.
-
-BEAT_S = 0.2
+SETTLE_S = 10.0  # how long an island that gives up waits for the outcome of a slot that it has confirmed
+REACH_S = 10.0  # how long the Lighthouse may take to answer at the start
+DOWNLOAD_S = 60.0  # a download counts as advancing for this long after a chunk
+TICK_S = 0.2  # between two ticks of the pause detector
 
 
 class PauseDetector:
-    """Heartbeat thread that detects gaps between its own ticks.
+    """Detects process stalls caused by a stop signal, machine suspension or CPU starvation.
 
-    It runs on rank 0. ``stopped`` stays true until ``on_gap`` has returned, so no thread misses a stall.
+    A thread on rank 0 looks for gaps between its own ticks. ``stopped`` stays true until ``on_gap`` has returned, so no
+    thread misses a stall.
 
     Args:
         limit_s: Minimum duration of a stall.
@@ -65,7 +66,7 @@ class PauseDetector:
         self._on_gap = on_gap
         self._clock = clock
         self._awake = awake
-        self._at = float("inf")  # time of the last heartbeat
+        self._at = float("inf")  # time of the last tick
         self._stop = threading.Event()
         self._wait = wait or self._stop.wait
 
@@ -74,7 +75,7 @@ class PauseDetector:
 
     def run(self) -> None:
         self._at = self._clock()
-        while not self._wait(BEAT_S):
+        while not self._wait(TICK_S):
             if not self._awake():
                 continue  # another rank's stall counts as this process's
             now = self._clock()
@@ -83,18 +84,11 @@ class PauseDetector:
             self._at = now
 
     def stopped(self) -> bool:
-        """Whether the last heartbeat is overdue. Lets other threads see a stall before the detector thread wakes."""
+        """Whether the next tick is overdue. Lets other threads see a stall before the detector thread wakes."""
         return not self._stop.is_set() and self._clock() - self._at >= self._limit_s
 
     def stop(self) -> None:
         self._stop.set()
-
-
-# JOINED connection
-
-SETTLE_S = 10.0  # how long an island that gives up waits for the outcome of a slot that it has confirmed
-REACH_S = 10.0  # how long the Lighthouse may take to answer at the start
-DOWNLOAD_S = 60.0  # a download counts as advancing for this long after a chunk
 
 
 class Listener(Protocol):
@@ -301,7 +295,7 @@ class Connection:
         if seconds >= self.config.heartbeat_timeout_s:
             self._cut_off = True
 
-    def _told_defaults(self) -> RunDefaults:
+    def _announced_defaults(self) -> RunDefaults:
         if self.membership.phase in RUNNING or not self.marker.is_new:
             self._defaults = self._defaults.as_begun()
         return self._defaults
@@ -321,7 +315,7 @@ class Connection:
             origin=self.marker.origin,
             is_new=self.marker.is_new,
             reach=self.marker.reach() if self.membership.phase in WAITING else 0,
-            defaults=self._told_defaults(),
+            defaults=self._announced_defaults(),
         )
 
     def _on_message(self, peer: Peer) -> None:

@@ -1,7 +1,9 @@
-"""Control plane between gateways: small JSON messages and versioned state over short HTTP requests.
+"""Control plane between gateways: small JSON messages, route probes and versioned state over short HTTP requests.
 
 It shares no sockets with the data plane, so a header never queues behind parameters. The server has its own thread and
 reads only copies, so readers never block training.
+
+The probes find cut routes between gateways. The Lighthouse cannot see those, because both sides still send it heartbeats.
 """
 
 import asyncio
@@ -44,12 +46,11 @@ from torchtitan_diloco.util.runtime import end_training_unless, report_only, sta
 
 logger = logging.getLogger(__name__)
 
-# JOINED control_plane
-
 SHELVED = 2  # maximum snapshots kept: the latest, and the previous one while a peer reads it
 MESSAGE_LIMIT = 1 << 20  # bytes; a header names every stream the island has read, some 20 bytes each
 PEER_TIMEOUT_S = 10.0  # one request to a peer
 BUSY_S = 5.0  # timeout for a query to the exchange thread
+PROBE_S = 2.0  # between two probes of a peer
 IDLE_S = 60.0
 """How long an unused connection to a peer is kept: a new one costs a slot a round trip, but firewalls forget old ones."""
 STREAMS = 4  # connections for a state download
@@ -61,7 +62,7 @@ class ControlServer:
     """Serves this island's messages, settings and outer state to its peers.
 
     The routes run in the server's thread on rank 0, and any thread may ``publish``. A snapshot never changes, and stays
-    on the shelf while a peer reads it, up to ``SHELVED``. So a download may outlast many slots.
+    pinned while a peer reads it, up to ``SHELVED``. So a download may outlast many slots.
 
     Args:
         ticket: What every request must present.
@@ -227,8 +228,8 @@ class ControlServer:
         self.last_served = time.monotonic()
         try:
             return await asyncio.to_thread(chunk_of, request, tensor.view(torch.uint8))
-        except RequestError as refusal:
-            return JSONResponse({"error": str(refusal)}, status_code=400)
+        except RequestError as error:
+            return JSONResponse({"error": str(error)}, status_code=400)
 
 
 class Outbox:
@@ -310,7 +311,7 @@ class PeerClient:
         self._payloads = DirectTransport(None, STREAMS)
         self._key = ""
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[Callable[..., "PeerClient"], tuple[str, str, float]]:
         """Unpickle as another gateway's own client, which downloads its chunks."""
         return _gateway_client, self._arguments
 
@@ -319,7 +320,7 @@ class PeerClient:
 
     def __exit__(self, kind: object, *exc: object) -> None:
         if self._key and kind is None:  # otherwise the download may resume
-            with suppress(httpx.HTTPError):
+            with suppress(httpx.HTTPError):  # the peer also drops a snapshot that nobody reads
                 self._client.post(f"/state/{self._key}/done")
         self._chunks.close()
         self._client.close()
@@ -401,58 +402,6 @@ def _gateway_client(url: str, ticket: str, timeout_s: float) -> PeerClient:
     return PeerClient(url, ticket, timeout_s)
 
 
-# JOINED peer_links
-# Probe the routes between gateways, and decide which islands train on when one of them is cut.
-#
-# The Lighthouse cannot see such a cut, because both sides still send it heartbeats.
-
-PROBE_S = 2.0  # between two probes of a peer
-
-
-def must_yield(peers: Sequence[Peer], members: Collection[int]) -> dict[int, int]:
-    """Return the ready islands that must leave so that the others can sync, each with an island that it would block.
-
-    All islands get the same result from a view. The islands with the newest model stay, then those that reach the most
-    peers, then the lowest ids.
-    """
-    ready = {p.island: p for p in peers if p.phase == "ready"}
-    notes = {island: p.note for island, p in ready.items() if p.note}
-    silences = {(i, j): share for i, note in notes.items() for j, share in note.silent.items() if j in ready}
-    has_timed_out = max(silences.values(), default=0.0) >= 1
-    if not has_timed_out:
-        return {}
-    # Routes that fail together reach their timeouts at slightly different times.
-    cuts = {frozenset(pair) for pair, share in silences.items() if share >= 0.5}
-
-    def rank(island: int) -> tuple[int, ...]:
-        lost_routes = sum(island in cut for cut in cuts)
-        standing = presence(ready[island]).standing
-        return island not in members, -standing, lost_routes, island
-
-    staying: list[int] = []
-    leaving = {}
-    for island in sorted(ready, key=rank):
-        if blocked := [other for other in staying if {island, other} in cuts]:
-            leaving[island] = blocked[0]
-        else:
-            staying.append(island)
-    return leaving
-
-
-def overdue_island(peers: Sequence[Peer]) -> int | None:
-    """Return the island that must leave because slots have been blocked for ``island.unmerged_timeout_s``, if any.
-
-    It is the one that the most peers wait for. A failed transfer counts against all of its islands. The one that started
-    last then leaves, because the others have synced before it came.
-    """
-    ready = [p for p in peers if p.phase == "ready"]
-    blamed = Counter(island for p in ready if p.note for island in p.note.overdue)
-    last = max(ready, key=lambda p: (blamed[p.island], p.started, p.island), default=None)
-    # A note that names an absent island is from before that island left.
-    is_current = blamed.keys() <= {p.island for p in ready}
-    return last.island if last and blamed and is_current else None
-
-
 @dataclass(slots=True)
 class _Link:
     """The route to one peer. ``silent_s`` is the time for which probes have failed."""
@@ -517,13 +466,14 @@ class PeerLinks:
 
         def send(peer: Peer) -> None:
             with (
-                suppress(httpx.HTTPError, ValueError),
+                suppress(httpx.HTTPError, ValueError),  # an unreachable peer must not prevent the departure
                 PeerClient(peer.url, self._key.ticket(peer.run_id, peer.member), CONNECT_S) as client,
             ):
                 self._exchange(client)
 
         threads = [
-            start_thread("departure", send, k.peer, on_failure=report_only) for k in self._links.values()
+            start_thread("departure", send, link.peer, on_failure=report_only)
+            for link in self._links.values()
         ]
         for thread in threads:
             thread.join()
@@ -553,3 +503,47 @@ class PeerLinks:
         """Start the timeouts again after this island was offline, which says nothing about its peers."""
         for link in self._links.values():
             link.silent_s = 0.0
+
+
+def must_yield(peers: Sequence[Peer], members: Collection[int]) -> dict[int, int]:
+    """Return the ready islands that must leave so that the others can sync, each with an island that it would block.
+
+    All islands get the same result from a view. The islands with the newest model stay, then those that reach the most
+    peers, then the lowest ids.
+    """
+    ready = {p.island: p for p in peers if p.phase == "ready"}
+    notes = {island: p.note for island, p in ready.items() if p.note}
+    silences = {(i, j): share for i, note in notes.items() for j, share in note.silent.items() if j in ready}
+    has_timed_out = max(silences.values(), default=0.0) >= 1
+    if not has_timed_out:
+        return {}
+    # Routes that fail together reach their timeouts at slightly different times.
+    cuts = {frozenset(pair) for pair, share in silences.items() if share >= 0.5}
+
+    def rank(island: int) -> tuple[int, ...]:
+        lost_routes = sum(island in cut for cut in cuts)
+        standing = presence(ready[island]).standing
+        return island not in members, -standing, lost_routes, island
+
+    staying: list[int] = []
+    leaving = {}
+    for island in sorted(ready, key=rank):
+        if blocked := [other for other in staying if {island, other} in cuts]:
+            leaving[island] = blocked[0]
+        else:
+            staying.append(island)
+    return leaving
+
+
+def overdue_island(peers: Sequence[Peer]) -> int | None:
+    """Return the island that must leave because slots have been blocked for ``island.unmerged_timeout_s``, if any.
+
+    It is the one that the most peers wait for. A failed transfer counts against all of its islands. The one that started
+    last then leaves, because the others have synced before it came.
+    """
+    ready = [p for p in peers if p.phase == "ready"]
+    blamed = Counter(island for p in ready if p.note for island in p.note.overdue)
+    last = max(ready, key=lambda p: (blamed[p.island], p.started, p.island), default=None)
+    # A note that names an absent island is from before that island left.
+    is_current = blamed.keys() <= {p.island for p in ready}
+    return last.island if last and blamed and is_current else None

@@ -15,7 +15,6 @@ from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.exchange.transport import Hello
-from torchtitan_diloco.net import marks as progress_marks
 from torchtitan_diloco.net.mark_status import (
     finished_islands,
     latest_marks,
@@ -24,7 +23,16 @@ from torchtitan_diloco.net.mark_status import (
     standing_end,
     with_news,
 )
-from torchtitan_diloco.net.marks import Mark, name_digest, of_token, parse, replica_ids, spell
+from torchtitan_diloco.net.marks import (
+    MARK_EVERY_S,
+    Mark,
+    name_digest,
+    numbers,
+    of_token,
+    parse,
+    replica_ids,
+    spell,
+)
 from torchtitan_diloco.observe.reading import is_chain_stopped
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.history.in_effect import requests_of
@@ -35,60 +43,8 @@ from torchtitan_diloco.store.migrations.records import from_numbers
 from torchtitan_diloco.store.rollbacks import News, read_news, store_news
 from torchtitan_diloco.util.runtime import time
 
-# JOINED place
-# Bind an island's id to the place that holds its model, so that a job with the wrong id cannot pass for a purged site.
-
 _HOST = "host "
 """Begins a place that names a machine instead of a cluster."""
-
-
-def place_of(folder: Path | None) -> str:
-    """Return the cluster and the path of an island's folder. The file's `site` cannot tell where a job really runs."""
-    if folder is None:
-        return ""
-    path = os.fsencode(os.path.realpath(folder)).decode(errors="replace")
-    if cluster := os.environ.get("SLURM_CLUSTER_NAME"):
-        return f"{cluster}:{path}"
-    # Each Slurm job may run on another node.
-    return path if "SLURM_JOB_ID" in os.environ else f"{_HOST}{socket.gethostname()}:{path}"
-
-
-def _split(place: str) -> tuple[str, str]:
-    """Return the cluster or host, if there is one, and the path."""
-    site, _, path = ("", "", place) if place.startswith("/") else place.partition(":")
-    return site, path
-
-
-def _is_elsewhere(one: str, other: str, *, compare_hosts: bool) -> bool:
-    sites, paths = zip(_split(one), _split(other), strict=True)
-    names = {site for site in sites if site and (compare_hosts or not site.startswith(_HOST))}
-    return all(paths) and (len(set(paths)) > 1 or len(names) > 1)
-
-
-def require_own_place(me: Mark, marks: Sequence[Mark], files: MembershipFile, *, was_member: bool) -> None:
-    """Raise UserError if the ``marks`` show this island at another place, with more of the model than ``me`` has.
-
-    A site that has brought its folder along passes, and so does one whose user has created one of the ``files``.
-
-    Args:
-        was_member: Whether the folder's saved membership has this island, which it does before the first checkpoint.
-    """
-    held = latest_marks(marks).get(me.island, me)
-    has_folder = bool(me.standing) or was_member
-    if has_folder and held.since and not held.has_left:
-        return  # a killed job's last mark is ahead of its checkpoint, so the folder may well be the newest copy
-    is_requested = files.has_moved() or files.is_overridden(since=override_since(marks, not me.standing))
-    is_elsewhere = _is_elsewhere(held.place, me.place, compare_hosts=not has_folder)
-    if is_elsewhere and held.standing > me.standing and not is_requested:
-        raise UserError(
-            f"island.id: island {me.island} of this run has its model at {held.place}, and this job at {me.place} has "
-            f"{'an older copy' if me.standing else 'no checkpoint'}; give this site its own island id, or give a new "
-            f"run its own job.name. To move island {me.island} here, stop its jobs there and copy its folder, or "
-            f"create {files.moved} if that folder is lost or has no newer checkpoint"
-        )
-
-
-# JOINED marker
 
 
 class Marker:
@@ -152,8 +108,6 @@ class Marker:
         """Return what the island would add to a standing in half of the rest of its job."""
         return self._fragments * self._hello.tokens_ahead() // 2
 
-    # ---- reading ---------------------------------------------------------------------------------------------------
-
     def read(self, generation: int) -> list[Mark]:
         """Return the marks of all runs of this name and token, oldest first, and store their ``news``. Raises Resumable."""
         marks = self._fetch(generation)
@@ -184,10 +138,8 @@ class Marker:
         if has_identity or any(mark.replaces for mark in marks):
             return marks
         # A mark that is a single number does not name its run, so only a run without an identity believes it.
-        numbers = partial(progress_marks.numbers, replicas)
-        earlier = [
-            Mark(**each) for each in from_numbers(numbers, self._hello.run_id, generation, time.time())
-        ]
+        migrated = from_numbers(partial(numbers, replicas), self._hello.run_id, generation, time.time())
+        earlier = [Mark(**each) for each in migrated]
         marked = {mark.island for mark in marks}
         return [m for m in earlier if m.island not in marked and not (m.ended and self.origin)] + marks
 
@@ -212,7 +164,7 @@ class Marker:
 
     def shows_repetition(self) -> bool:
         """Return whether the island's run has been started again under its name."""
-        with suppress(Resumable):
+        with suppress(Resumable):  # marks that cannot be read show nothing
             replaces = max((mark.replaces for mark in self.read(self._generation)), default=0)
             return is_replaced((self.origin or EARLIEST).began, self._generation, replaces)
         return False
@@ -233,8 +185,6 @@ class Marker:
         end = standing_end(marks)
         is_this_end = end and end.length >= self.length and end.generation == self._generation
         return finished_islands(marks) if end and is_this_end and end.standing >= standing else []
-
-    # ---- writing ---------------------------------------------------------------------------------------------------
 
     def on_view(self, peers: list[Peer]) -> None:
         """Mark a running island's progress. Right after a quorum, a mark cannot delay the eviction of a dead peer."""
@@ -292,7 +242,9 @@ class Marker:
                 self._send(replace(self._describe(ended=time.time()), takeovers=self._takeovers))
         elif self._is_needed and self._since:
             is_paused = self._hello.folder is not None and is_chain_stopped(self._hello.folder)
-            left_for = reason if reason == "failure" else "pause" if is_paused else ""
+            left_for = "pause" if is_paused else ""
+            if reason == "failure":
+                left_for = reason
             self._send(replace(self._describe(self._since), has_left=True, left_for=left_for))
 
     def _describe(self, since: float = 0.0, ended: float = 0.0) -> Mark:
@@ -322,8 +274,9 @@ class Marker:
         stamped = replace(mark, sent=round(time.time()), tag=self._membership.key.tag)
         has_arrived = self._membership.mark(spell(self._name, [stamped]))
         if has_arrived:
-            self._marked, self._restarts = mark, restarts
-            self._next_mark = time.monotonic() + progress_marks.MARK_EVERY_S
+            self._marked = mark
+            self._restarts = restarts
+            self._next_mark = time.monotonic() + MARK_EVERY_S
         return has_arrived
 
 
@@ -331,3 +284,50 @@ def _outline(mark: Mark) -> tuple[object, ...]:
     """Return all but the progress, apart from whether there is any."""
     history = mark.began, mark.generation, bool(mark.standing), mark.term, mark.amendments, mark.budgets
     return *history, mark.holders, mark.length, mark.since, mark.is_ending, mark.has_no_data
+
+
+def place_of(folder: Path | None) -> str:
+    """Return the cluster and the path of an island's folder. The file's `site` cannot tell where a job really runs."""
+    if folder is None:
+        return ""
+    path = os.fsencode(os.path.realpath(folder)).decode(errors="replace")
+    if cluster := os.environ.get("SLURM_CLUSTER_NAME"):
+        return f"{cluster}:{path}"
+    # Each Slurm job may run on another node.
+    return path if "SLURM_JOB_ID" in os.environ else f"{_HOST}{socket.gethostname()}:{path}"
+
+
+def require_own_place(me: Mark, marks: Sequence[Mark], files: MembershipFile, *, was_member: bool) -> None:
+    """Raise UserError if the ``marks`` show this island at another place, with more of the model than ``me`` has.
+
+    This binds an island's id to the place that holds its model, so that a job with the wrong id cannot pass for a purged
+    site. A site that has brought its folder along passes, and so does one whose user has created one of the ``files``.
+
+    Args:
+        was_member: Whether the folder's saved membership has this island, which it does before the first checkpoint.
+    """
+    held = latest_marks(marks).get(me.island, me)
+    has_folder = bool(me.standing) or was_member
+    if has_folder and held.since and not held.has_left:
+        return  # a killed job's last mark is ahead of its checkpoint, so the folder may well be the newest copy
+    is_requested = files.has_moved() or files.is_overridden(since=override_since(marks, not me.standing))
+    is_elsewhere = _is_elsewhere(held.place, me.place, compare_hosts=not has_folder)
+    if is_elsewhere and held.standing > me.standing and not is_requested:
+        raise UserError(
+            f"island.id: island {me.island} of this run has its model at {held.place}, and this job at {me.place} has "
+            f"{'an older copy' if me.standing else 'no checkpoint'}; give this site its own island id, or give a new "
+            f"run its own job.name. To move island {me.island} here, stop its jobs there and copy its folder, or "
+            f"create {files.moved} if that folder is lost or has no newer checkpoint"
+        )
+
+
+def _split(place: str) -> tuple[str, str]:
+    """Return the cluster or host, if there is one, and the path."""
+    site, _, path = ("", "", place) if place.startswith("/") else place.partition(":")
+    return site, path
+
+
+def _is_elsewhere(one: str, other: str, *, compare_hosts: bool) -> bool:
+    sites, paths = zip(_split(one), _split(other), strict=True)
+    names = {site for site in sites if site and (compare_hosts or not site.startswith(_HOST))}
+    return all(paths) and (len(set(paths)) > 1 or len(names) > 1)

@@ -3,6 +3,9 @@
 Quorum ids restart at 1 with the Lighthouse and change only with the replica set, so they cannot identify an epoch. Each
 island puts its incarnation and a renewal counter in the quorum data. The epoch hashes those of all ready islands: it is
 equal on all recipients of a quorum and changes on every renewal.
+
+Each quorum request carries an ``Introduction`` in its ``address``, and islands read the rest only if the protocol is theirs.
+That keeps the islands of different releases apart, without stopping those that train.
 """
 
 import hashlib
@@ -13,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -33,20 +36,24 @@ from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 from torchtitan_diloco.util.versions import import_failure
 
+if TYPE_CHECKING:
+    from torchft.coordination import LighthouseClient, QuorumMember
+
 logger = logging.getLogger(__name__)
 
-# JOINED releases
-# Keep the islands of different releases apart at a Lighthouse, without stopping those that train.
-#
-# Each quorum request carries an ``Introduction`` in its ``address``. Islands read the rest only if the protocol is theirs.
+CONNECT_S = 2.0  # one try to reach the Lighthouse
+READ_REPLICAS_S = 10.0  # to read its list of replicas
+GONE = ("left", "lost")
+"""Phases of islands that have announced their departure."""
+_SYNC_REPLICA = re.compile(r"island_(\d+):sync-(\w+):")
 
 
 class Introduction(msgspec.Struct, frozen=True):
     """What an island of any release can read about another. These fields must never change.
 
     Attributes:
-        phase: See ``membership.Peer``.
-        peer: The island's ``membership.Peer``, in the form of its protocol.
+        phase: See ``Peer``.
+        peer: The island's ``Peer``, in the form of its protocol.
         proof: Shows that the author of ``peer`` holds the run's token.
     """
 
@@ -63,38 +70,6 @@ class Introduction(msgspec.Struct, frozen=True):
         return other_release(
             self.protocol, self.version, here=f"island {island}", there=f"island {self.island}"
         )
-
-
-def introduction_of(participant: Any) -> Introduction | None:
-    """Read a participant of a quorum. Return None if it is no island of a method that uses ``Membership``."""
-    if not participant.data:
-        return None
-    try:
-        if participant.address:
-            return msgspec.json.decode(participant.address, type=Introduction)
-        return msgspec.convert(participant.data, Introduction)
-    except msgspec.DecodeError:  # anybody can ask for a quorum
-        return None
-
-
-def notice(me: dict[str, Any], *, is_training: bool) -> dict[str, Any]:
-    """Return the request's ``data``, which is all that a release without a protocol number reads.
-
-    Such an island waits for a route to one that trains, and prints its URL meanwhile. So it starts no second model, and
-    its job is requeued. Any other island appears as one of another run, which it only logs.
-
-    Args:
-        me: The fields of the island's ``membership.Peer``.
-    """
-    advice = f"a site with torchtitan-diloco {__version__}; upgrade this island from 0.9.0 or older"
-    names = ("island", "incarnation", "started", "phase", "renewals", "slot", "tokens_total")
-    run_id = me["run_id"] if is_training else f"{me['run_id']} at {advice}"
-    return {name: me[name] for name in names} | {"run_id": run_id, "url": advice, "store": ""}
-
-
-# JOINED membership
-
-CONNECT_S = 2.0  # one try to reach the Lighthouse
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,10 +148,6 @@ class Peer:
         return standing(self.generation, self.slot)
 
 
-GONE = ("left", "lost")
-"""Phases of islands that have announced their departure."""
-
-
 def newest(peers: list[Peer]) -> list[Peer]:
     """Select one incarnation per island, sorted by island id.
 
@@ -199,11 +170,11 @@ def other_start(member: Member, peers: list[Peer]) -> Peer | None:
 
 def replaced(member: Member, peers: list[Peer]) -> UserError | None:
     """Return the reason if another incarnation replaced this member while it was stalled."""
-    heir = other_start(member, peers)
-    if heir is None:
+    successor = other_start(member, peers)
+    if successor is None:
         return None
     return UserError(
-        f"another incarnation of this island, at {heir.url}, replaced this one while it was stalled"
+        f"another incarnation of this island, at {successor.url}, replaced this one while it was stalled"
     )
 
 
@@ -234,6 +205,18 @@ def epoch_of(peers: list[Peer]) -> Epoch | None:
     return Epoch(hashlib.sha256(key.encode()).hexdigest()[:16], tuple(p.member for p in ready))
 
 
+def _introduction_of(participant: "QuorumMember") -> Introduction | None:
+    """Read a participant of a quorum. Return None if it is no island of a method that uses ``Membership``."""
+    if not participant.data:
+        return None
+    try:
+        if participant.address:
+            return msgspec.json.decode(participant.address, type=Introduction)
+        return msgspec.convert(participant.data, Introduction)
+    except msgspec.DecodeError:  # anybody can ask for a quorum
+        return None
+
+
 def _proof_of(peer: msgspec.Raw, key: RunKey) -> str:
     return key.proof("peer", bytes(peer).decode(errors="replace"))
 
@@ -246,6 +229,21 @@ def _peers_in(introductions: list[Introduction]) -> list[Peer]:
     return peers
 
 
+def _unnumbered_data(me: dict[str, Any], *, is_training: bool) -> dict[str, Any]:
+    """Return the request's ``data``, which is all that a release without a protocol number reads.
+
+    Such an island waits for a route to one that trains, and prints its URL meanwhile. So it starts no second model, and
+    its job is requeued. Any other island appears as one of another run, which it only logs.
+
+    Args:
+        me: The fields of the island's ``Peer``.
+    """
+    advice = f"a site with torchtitan-diloco {__version__}; upgrade this island from 0.9.0 or older"
+    names = ("island", "incarnation", "started", "phase", "renewals", "slot", "tokens_total")
+    run_id = me["run_id"] if is_training else f"{me['run_id']} at {advice}"
+    return {name: me[name] for name in names} | {"run_id": run_id, "url": advice, "store": ""}
+
+
 def _request_of(me: Peer, key: RunKey) -> dict[str, Any]:
     """Return the arguments of a quorum request that describe ``me``."""
     peer = msgspec.Raw(msgspec.json.encode(me))
@@ -253,7 +251,7 @@ def _request_of(me: Peer, key: RunKey) -> dict[str, Any]:
         me.island, me.run_id, me.phase, PROTOCOL, __version__, peer, _proof_of(peer, key)
     )
     is_training = me.phase in RUNNING and not (me.note and me.note.has_finished)
-    data = notice(msgspec.to_builtins(me), is_training=is_training)
+    data = _unnumbered_data(msgspec.to_builtins(me), is_training=is_training)
     return {"address": msgspec.json.encode(introduction).decode(), "data": data}
 
 
@@ -279,7 +277,7 @@ class Membership:
             ``peers`` leaves them out, and nothing connects to them.
         quorums: The number of views so far.
         lost_since: Epoch seconds since which heartbeats have failed, or None.
-        marks_progress: Whether to record the slot at the Lighthouse; see ``progress_marks``.
+        marks_progress: Whether to record the slot at the Lighthouse; see ``net.marks``.
         gaps: Counts the times at which peers may have seen a quorum without this island.
         replaces: The highest ``Origin.replaces`` that the marks have shown. Views leave out the runs before it.
         restarts: Counts the times at which the Lighthouse may have restarted, and so lost its marks.
@@ -337,7 +335,7 @@ class Membership:
         self.marks_progress = False
         self._marked = me.slot
         self._next_mark = 0.0
-        self._mark_client: Any = None
+        self._mark_client: LighthouseClient | None = None
         self.lost_since: float | None = None
         self._threads: list[threading.Thread] = []
 
@@ -351,7 +349,7 @@ class Membership:
             try:
                 self._connect().heartbeat(self._replica_id, timeout=timedelta(seconds=CONNECT_S))
                 break
-            except Exception as error:
+            except Exception as error:  # TorchFT's errors have many types
                 if time.monotonic() > deadline:
                     raise Unanswered(
                         f"lighthouse.address = {self.address}: no Lighthouse answers there within {patience_s:g} s; "
@@ -366,7 +364,7 @@ class Membership:
             start_thread("lighthouse-quorum", self._quorums, on_failure=on_failure),
         ]
 
-    def _connect(self) -> Any:
+    def _connect(self) -> "LighthouseClient":
         return self._client_class(self.address, connect_timeout=timedelta(seconds=CONNECT_S))
 
     @property
@@ -455,7 +453,7 @@ class Membership:
         is_new = me.slot != self._marked
         return self.marks_progress and is_lowest and is_new and time.monotonic() > self._next_mark
 
-    def _mark(self, client: Any) -> None:
+    def _mark(self, client: "LighthouseClient") -> None:
         me = self._me
         client.heartbeat(mark_of(me.run_id, me.island, me.slot), timeout=timedelta(seconds=CONNECT_S))
         self._marked = me.slot
@@ -507,7 +505,7 @@ class Membership:
                 client = None
                 self._stop.wait(0.5)
                 continue
-            present = [each for each in map(introduction_of, quorum.participants) if each]
+            present = [each for each in map(_introduction_of, quorum.participants) if each]
             readable = [each for each in present if each.protocol == PROTOCOL]
             proven = [each for each in readable if matches(each.proof, _proof_of(each.peer, self.key))]
             peers = _peers_in(proven)
@@ -558,14 +556,14 @@ class Membership:
         # Such an island is about to refuse its job. Meanwhile, its longer history must not win.
         outdated = {p.member for p in of_replaced_runs(named_alike, self.replaces)} - {self._me.member}
         view = newest([p for p in named_alike if p.member not in outdated])
-        for stranger in [p for p in peers if p.run_id != self._me.run_id]:
+        for other in [p for p in peers if p.run_id != self._me.run_id]:
             logger.warning(
-                "island %d of another run (%s) is using this Lighthouse", stranger.island, stranger.run_id
+                "island %d of another run (%s) is using this Lighthouse", other.island, other.run_id
             )
         unreadable = [p for p in other_releases if p.run_id == self._me.run_id and p.phase not in GONE]
         reported = {p.island for p in self.other_releases}
-        for visitor in [p for p in unreadable if p.island not in reported]:
-            logger.warning("%s", visitor.mismatch(self._me.island))
+        for introduction in [p for p in unreadable if p.island not in reported]:
+            logger.warning("%s", introduction.mismatch(self._me.island))
         with self.changed:
             self.other_releases = unreadable
             self.peers = view
@@ -574,22 +572,18 @@ class Membership:
         self._on_change(view)
 
 
-# JOINED sync_replicas
-# Keep an island with another token out of the quorums of a `sync` run, which cannot leave out a replica.
-
-READ_S = 10.0
-_NAME = re.compile(r"island_(\d+):sync-(\w+):")
-
-
 def replica_name(island: int, key: RunKey) -> str:
-    """Return the id of an island's Manager, to which TorchFT appends a UUID."""
+    """Return the id of an island's Manager in a `sync` run, to which TorchFT appends a UUID."""
     return f"island_{island}:sync-{key.tag}"
 
 
 def require_no_other_token(lighthouse: LighthouseConfig, key: RunKey) -> None:
-    """Raise WrongToken if such a run is using the Lighthouse. Call before the island's first quorum request."""
+    """Raise WrongToken if a `sync` run with another token is using the Lighthouse.
+
+    Call before the island's first quorum request, because the quorums of such a run cannot leave out a replica.
+    """
     with suppress(Resumable):  # the proofs in the group keep it out then
-        for replica, age_s in replica_ages(lighthouse.address, READ_S).items():
-            name = _NAME.match(replica)
+        for replica, age_s in replica_ages(lighthouse.address, READ_REPLICAS_S).items():
+            name = _SYNC_REPLICA.match(replica)
             if name and name[2] != key.tag and age_s < lighthouse.heartbeat_timeout_s:
                 raise key.refusal(f"island {name[1]}")

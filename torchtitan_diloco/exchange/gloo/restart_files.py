@@ -1,4 +1,4 @@
-"""The files of the restart rule in an island's folder: the saved membership, and the user's requests."""
+"""The files of the restart rule in an island's folder: its saved membership, its overtakings and the user's requests."""
 
 import logging
 import os
@@ -15,9 +15,8 @@ from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 
-# JOINED restart_files
-
-FORMAT = 1
+FORMAT = 1  # of the membership file
+MOST_LOSSES = 3  # overtakings in a row that have not won, after which an island tries no more
 
 
 class _Stored(msgspec.Struct):
@@ -54,7 +53,7 @@ class MembershipFile:
             if stored.format > FORMAT:
                 raise UserError(f"{self._path} was written by a newer release; upgrade torchtitan-diloco")
             self._written = msgspec.json.decode(stored.membership, type=SavedMembership)
-        except FileNotFoundError:
+        except FileNotFoundError:  # the island has never been a member
             pass
         except OSError as error:
             raise UserError(f"job.dump_folder: cannot read {self._path}: {error.strerror}") from error
@@ -84,7 +83,7 @@ class MembershipFile:
 
     def is_overridden(self, since: float = 0.0) -> bool:
         """Return whether the override exists, and was not created before the epoch time ``since``."""
-        with suppress(OSError):
+        with suppress(OSError):  # usually the file does not exist
             return self.override is not None and self.override.stat().st_mtime >= since
         return False
 
@@ -101,22 +100,10 @@ class MembershipFile:
         _delete(self._path)
 
 
-def _delete(path: Path | None) -> None:
-    if path is not None and os.path.exists(path):
-        try:
-            path.unlink(missing_ok=True)
-        except OSError as error:
-            raise unwritable(path, error) from error
-
-
-# JOINED overtakings
-# Count an island's overtakings that have not won, so that it stops wasting its jobs on more of them.
-
-MOST_LOSSES = 3
-
-
 class Overtakings:
-    """Owns the file in an island's ``folder``, which has the term of each overtaking since the last one that won.
+    """Counts an island's overtakings that have not won, so that it stops wasting its jobs on more of them.
+
+    A file in the island's ``folder`` has the term of each overtaking since the last one that won.
 
     An overtaking has won once another island has trained on its history. So an island that is behind again has lost the
     previous one, even if the two histories have never met. A disk error does not stop the island.
@@ -128,7 +115,7 @@ class Overtakings:
     def _read(self) -> list[str]:
         try:
             return self._path.read_text(errors="replace").split() if self._path else []
-        except OSError:
+        except OSError:  # the file exists only after an overtaking
             return []
 
     def _write(self, terms: list[str]) -> None:
@@ -157,3 +144,11 @@ class Overtakings:
             f"this island has stopped overtaking, because its last {MOST_LOSSES} attempts have not won; delete "
             f"{self._path} to let it try again"
         )
+
+
+def _delete(path: Path | None) -> None:
+    if path is not None and os.path.exists(path):
+        try:
+            path.unlink(missing_ok=True)
+        except OSError as error:
+            raise unwritable(path, error) from error

@@ -214,7 +214,7 @@ class SlotExchange:
                 self._perform(effect)
 
     def _count_blocked_time(self, waited: tuple[Offer, list[int]] | None) -> None:
-        """Update ``blocked_s``, and tell the connection which islands are overdue. See ``peer_links.overdue_island``."""
+        """Update ``blocked_s``, and tell the connection which islands are overdue. See ``control_plane.overdue_island``."""
         now = time.monotonic()
         if self._blocked_at is not None:
             self.blocked_s += min(now - self._blocked_at, 2 * TICK_S)  # without stalls of this process

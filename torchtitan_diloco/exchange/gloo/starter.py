@@ -36,6 +36,7 @@ from torchtitan_diloco.outer.history.lineage import (
 )
 from torchtitan_diloco.outer.history.membership import RUNNING, WAITING, founder_of
 from torchtitan_diloco.outer.history.rollback import Rollback, repeated, since, united
+from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
@@ -46,12 +47,14 @@ from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 
-# JOINED missed_rollbacks
-# Find the snapshot from which a joining island could repeat a rollback that it has missed, and request that rollback.
+READ_EVERY_S = 30.0
+"""Marks change when islands come and go, which the view shows. This period covers a view that the island has missed."""
 
 
 class MissedRollbacks:
-    """Used by the thread that joins. It reads the disk only when it hears of another rollback.
+    """Finds the snapshot from which a joining island could repeat a rollback that it has missed, and requests that.
+
+    The thread that joins uses it. It reads the disk only when it learns of another rollback.
 
     Attributes:
         rollbacks: Those that the island's state lacks, oldest first.
@@ -106,14 +109,8 @@ class MissedRollbacks:
             raise Resumable(str(unwritable(run, error))) from None
 
 
-# JOINED starter
-
-READ_EVERY_S = 30.0
-"""Marks change when islands come and go, which the view shows. This period covers a view that the island has missed."""
-
-
 class Starter:
-    """Used by the thread that joins. Only ``look`` blocks on the network.
+    """Applies the start rule for one island, in the thread that joins. Only ``look`` blocks on the network.
 
     Attributes:
         found: The value of ``semi_sync.found`` that is in effect.
@@ -138,7 +135,7 @@ class Starter:
         self.found = "wait_all" if founder is not None or is_damaged else hello.found
         self._founder = None if is_damaged else founder
         self._marks: list[Mark] | None = None
-        self._view: list[tuple[object, str]] | None = None  # for which the marks were read
+        self._view: list[tuple[Member, str]] | None = None  # for which the marks were read
         self._read_at = -math.inf
         # When the page last answered, or when the whole Lighthouse was last known to be down.
         self._answered_at = time.monotonic()
@@ -156,8 +153,6 @@ class Starter:
         """Whether the saved membership decides who starts."""
         return bool(self._primary.known(peers).members) and not self._hello.together
 
-    # ---- the marks -------------------------------------------------------------------------------------------------
-
     def look(self, state: OuterState) -> None:
         """Read the marks if they may have changed."""
         peers = self._membership.peers
@@ -174,7 +169,8 @@ class Starter:
             # A proxy may pass only the quorum requests. The saved membership is then all that the island has.
             logger.warning("%s", error)
             marks = []
-        self._marks, self._view = marks, _view_of(peers)
+        self._marks = marks
+        self._view = _view_of(peers)
         self._missed.update(united(rollbacks_in(self._marks_of(state)), self._marker.news.rollbacks), state)
         self._membership.replaces = max((mark.replaces for mark in marks), default=0)
         self._read_at = self._answered_at = time.monotonic()
@@ -210,8 +206,6 @@ class Starter:
         if is_wrong and self._marks is not None:
             self._marks.append(self._marker.mark_wait(fallback))
 
-    # ---- deciding --------------------------------------------------------------------------------------------------
-
     def decide(self, state: OuterState, peers: list[Peer], *, is_overdue: bool = False) -> Decision:
         """Apply the rule. With ``is_overdue``, apply it as if this island had timed out."""
         hello = self._hello
@@ -224,7 +218,8 @@ class Starter:
         others = [_candidate(p) for p in peers if p.phase in WAITING and p.island != hello.island]
         present = [p for p in peers if p.phase in (*RUNNING, *WAITING)]
         if self._why_stopped:
-            me, *others = (each._replace(reach=0) for each in (me, *others))
+            me = me._replace(reach=0)
+            others = [each._replace(reach=0) for each in others]
         facts = Facts(
             me=me,
             origin=state.origin or UNKNOWN,
@@ -262,8 +257,6 @@ class Starter:
             decision = decide(replace(facts, marks=()))
         # An island that has just left has marked its progress, or the end.
         return decision if are_marks_current or decision.action is Action.WAIT else UNREAD
-
-    # ---- carrying out ----------------------------------------------------------------------------------------------
 
     def start(self, decision: Decision, state: OuterState) -> None:
         """Make this island the run's only member, unless it is that already."""
@@ -317,7 +310,7 @@ def _abandoned_term(state: OuterState) -> int:
     return max((each.term for each in state.takeovers if not each.is_automatic), default=0)
 
 
-def _view_of(peers: list[Peer]) -> list[tuple[object, str]]:
+def _view_of(peers: list[Peer]) -> list[tuple[Member, str]]:
     return [(p.member, p.phase) for p in peers]
 
 

@@ -19,12 +19,13 @@ from torchtitan_diloco.util.runtime import threading, time
 
 logger = logging.getLogger(__name__)
 
-# JOINED published_state
-# The latest committed state, served to healing peers. It includes slots that local training has not applied yet.
+HANDOVER_POLL_S = 0.25  # between two checks for a successor during a handover
+READ_MARKS_S = 30.0  # between two reads of the marks during a handover, while no peer trains
+LINGER_S = 60.0  # how long a finished island stays for one that was lost and may be back soon
 
 
 class PublishedState:
-    """State after the last finalized slot, available ``overlap`` steps before training applies it. Thread-safe.
+    """The latest committed state, which healing peers get ``overlap`` steps before training applies it. Thread-safe.
 
     On rank 0, the exchange thread calls ``settle``, and the thread that trains or joins calls ``hold``. Slots may end
     in any order, but the offered state includes only an unbroken sequence of them.
@@ -72,17 +73,11 @@ class PublishedState:
         self._offer(state)
 
 
-# JOINED handover
-# Pass the run's model on from an island whose data has ended, before that island leaves for good.
-
-LOOK_S = 0.25
-READ_S = 30.0  # between two reads of the marks while no peer trains
-
-
 class Handover:
-    """Keeps a member in the run, without slots, until an island that has data is a member too.
+    """Passes the run's model on from an island whose data has ended, before that island leaves for good.
 
-    The last member holds the newest model, and the others wait for it. They can join it as they join a training one.
+    The last member holds the newest model, and the others wait for it. So it stays in the run, without slots, until an
+    island that has data is a member too. The others can join it as they join a training one.
     ``begin`` and ``wait`` block, so they run in a background thread on rank 0.
 
     Args:
@@ -105,7 +100,7 @@ class Handover:
         self._last_served = last_served
         self._report_wait = report_wait
         self._island = connection.membership.describe().island
-        self._takers: set[int] = set()  # the other islands that may still train
+        self._recipients: set[int] = set()  # the other islands that may still train
         self._has_successor = False
         self._next_read = 0.0
 
@@ -123,7 +118,7 @@ class Handover:
         while self.awaited() and not deadline.expired:
             why = "this island has no more data, and holds the newest model"
             self._report_wait(Waiting(tuple(self.awaited()), began, why))
-            if self._stop.wait(LOOK_S):
+            if self._stop.wait(HANDOVER_POLL_S):
                 break
             self._look()
         self._report_wait(None)
@@ -134,7 +129,7 @@ class Handover:
         members = self._connection.primary.saved.members
         # A successor that stops at the same moment may have passed the membership back.
         is_passed_on = self._island not in members or (self._has_successor and len(members) > 1)
-        return [] if is_passed_on else sorted(self._takers)
+        return [] if is_passed_on else sorted(self._recipients)
 
     def _look(self) -> None:
         connection = self._connection
@@ -148,20 +143,15 @@ class Handover:
             if each.is_running and each.standing >= connection.primary.standing
         }
         training = (ready & saved.members) - {self._island}
-        if training & self._takers or time.monotonic() >= self._next_read:
-            self._next_read = time.monotonic() + READ_S
+        if training & self._recipients or time.monotonic() >= self._next_read:
+            self._next_read = time.monotonic() + READ_MARKS_S
             others = {*range(self._num_islands), *saved.islands} - {self._island}
             ended = islands_without_data(connection.marker.of_own_run())
             is_finished = connection.marker.finished_islands(connection.primary.standing)
-            self._takers = set() if is_finished else others - ended
-        elif training - self._takers:  # it may have returned with more data
+            self._recipients = set() if is_finished else others - ended
+        elif training - self._recipients:  # it may have returned with more data
             self._next_read = min(self._next_read, time.monotonic() + connection.membership.hold_s)
-        self._has_successor = bool(training & self._takers)
-
-
-# JOINED state_transfer
-
-LINGER_S = 60.0  # how long a finished island stays for one that was lost and may be back soon
+        self._has_successor = bool(training & self._recipients)
 
 
 class StateTransfer:

@@ -1,4 +1,4 @@
-"""Mailbox for islands that reach each other. Each gateway serves its own inbox; the Lighthouse only supplies addresses."""
+"""Gossip mailboxes over HTTP: a direct one between islands, and one that the hub relays."""
 
 import math
 import secrets
@@ -21,6 +21,7 @@ from torchtitan_diloco.exchange.gloo.control_plane import TICKET
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, require_no_other_token
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox, take
 from torchtitan_diloco.exchange.hub_client.http import HubLink
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.net.chunks import TokenBucket, Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http.client import (
@@ -45,11 +46,10 @@ from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.util.network import advertised, bind, url_of
 from torchtitan_diloco.util.runtime import threading, time
 
-# JOINED http
-# Heartbeats and uploads, common to the direct and the relayed mailbox.
-
 DEPARTURE_S = 2.0  # to announce a departure
 DUPLICATE_TIMEOUTS = 4  # heartbeat timeouts after which another incarnation cannot be a dead predecessor
+REACH_S = 10.0  # for the Lighthouse's first response
+RELAY_CONNECTIONS = 256  # an upper limit for the relay; they are opened on demand
 
 
 class HttpMailbox(Mailbox):
@@ -69,7 +69,7 @@ class HttpMailbox(Mailbox):
         super().__init__(status, lighthouse, transport)
         self._awake = awake
         self._token_path = transport.token_file
-        self._pace = TokenBucket(transport.max_bytes_per_s)
+        self._rate_limit = TokenBucket(transport.max_bytes_per_s)
         self._heartbeats: dict[int, threading.Thread] = {}
         self._duplicate_since: float | None = None
         self._turns: dict[int, int] = {}  # from the last reply
@@ -81,7 +81,7 @@ class HttpMailbox(Mailbox):
         """Send a request to the server of ``island``'s inbox. Raises Unreachable or RequestError."""
 
     def put(self, peer: Member, turn: int, topic: str, data: bytes) -> None:
-        self._pace.take(len(data))
+        self._rate_limit.take(len(data))
         params = {"key": key_of(peer, turn, topic)}
         headers = {CHECKSUM: xxhash.xxh3_64_hexdigest(data)}
         self._request(
@@ -104,9 +104,9 @@ class HttpMailbox(Mailbox):
 
     def _start_heartbeats(self, island: int) -> None:
         if island not in self._heartbeats:
-            self._heartbeats[island] = self.start_thread("gossip-heartbeat", self._beat, island)
+            self._heartbeats[island] = self.start_thread("gossip-heartbeat", self._send_heartbeats, island)
 
-    def _beat(self, island: int) -> None:
+    def _send_heartbeats(self, island: int) -> None:
         while True:
             status = self.status
             if status.gone or self._awake():
@@ -124,11 +124,11 @@ class HttpMailbox(Mailbox):
             self._turns = {int(i): int(turn) for i, turn in dict(reply).get("turns", {}).items()}
             self._on_reply({one["island"]: Status.from_json(one) for one in reply["islands"]})
         except RequestError as error:
-            self._rejection = self._refusal(error)
+            self._rejection = self._user_error(error)
         except (Unreachable, ValueError, KeyError, TypeError) as error:
             self._last_error = str(error)
 
-    def _refusal(self, error: RequestError) -> UserError:
+    def _user_error(self, error: RequestError) -> UserError:
         island = self.status.island
         if mismatch := Problem.of(error).mismatch(here=f"island {island}", there="the hub"):
             return mismatch
@@ -153,13 +153,10 @@ class HttpMailbox(Mailbox):
             )
 
 
-# JOINED remote
-
-REACH_S = 10.0  # for the Lighthouse's first response
-
-
 class DirectMailbox(HttpMailbox):
-    """Sends to each peer's own inbox, so that a failed connection affects only one pair.
+    """Mailbox for islands that reach each other. The Lighthouse only supplies their addresses.
+
+    Messages go to each peer's own inbox, so that a failed connection affects only one pair.
 
     On rank 0, one thread serves this island's inbox, and the quorum thread of ``Membership`` adds peers. Liveness comes
     from the peers' own heartbeats, so islands keep mixing while the Lighthouse is down, but none can join.
@@ -177,9 +174,8 @@ class DirectMailbox(HttpMailbox):
         key = RunKey.of(transport)
         self._inbox = Inbox(lighthouse.heartbeat_timeout_s)
         self._peers: dict[int, Peer] = {}
-        self._proven: set[Member] = (
-            set()
-        )  # peers that have answered a challenge since their last failed request
+        # Peers that have answered a challenge since their last failed request.
+        self._proven: set[Member] = set()
         # One client per peer, because httpx scans its whole connection pool for every request.
         self._clients: dict[int, httpx.Client] = {}
         self._make_client = partial(
@@ -317,12 +313,6 @@ def _app_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> Starlette:
     return Starlette(routes=[*routes, Route(ROUTE, partial(answer, prove))])
 
 
-# JOINED relay
-# Mailbox for islands that can only connect outwards. The hub holds all messages.
-
-CONNECTIONS = 256  # an upper limit; they are opened on demand
-
-
 class _RawLink(HubLink):
     """Sends arbitrary requests with the hub client's TLS, token, proxy and failover handling."""
 
@@ -331,7 +321,7 @@ class _RawLink(HubLink):
 
 
 class RelayMailbox(HttpMailbox):
-    """Sends and polls through the hub, from any thread of rank 0.
+    """Mailbox for islands that can only connect outwards. The hub holds all messages, and any thread of rank 0 may call.
 
     The peers' statuses come with the replies to this island's heartbeats, and expire after a heartbeat timeout. So
     while the hub is unreachable, the island has no peers and trains alone.
@@ -344,7 +334,7 @@ class RelayMailbox(HttpMailbox):
         status: Status, run_id: str, awake: Callable[[], bool], offline_timeout_s: float = 0.0,
     ) -> None:  # fmt: skip
         super().__init__(status, lighthouse, transport, awake)
-        self._link = _RawLink(transport, run_id, status.member, CONNECTIONS, self._pace)
+        self._link = _RawLink(transport, run_id, status.member, RELAY_CONNECTIONS, self._rate_limit)
         self._statuses: dict[int, Status] = {}
         self._valid_until = -math.inf
         self._offline_timeout_s = offline_timeout_s
@@ -395,9 +385,8 @@ class RelayMailbox(HttpMailbox):
         self._link.close()
 
     def _request(self, island: int, method: str, path: str, **arguments: Any) -> httpx.Response:
-        if (
-            path == STATUS
-        ):  # a hub without a protocol number rejects this form, so its islands never see this one
+        if path == STATUS:
+            # A hub without a protocol number rejects this form, so its islands never see this one.
             arguments["json"] = THIS_RELEASE.to_json() | {"status": arguments["json"]}
         return self._link.request(method, path, **arguments)
 
@@ -407,17 +396,11 @@ class RelayMailbox(HttpMailbox):
         self._valid_until = time.monotonic() + self.lighthouse.heartbeat_timeout_s
 
 
-# JOINED connect
-# Open the mailbox that ``transport.kind`` selects.
-
-
 def open_mailbox(
     island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig,
     status: Status, run_id: str, awake: Callable[[], bool],
 ) -> Mailbox:  # fmt: skip
-    """Raises UserError if the route is not configured or cannot start."""
-    from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-
+    """Open the mailbox that ``transport.kind`` selects. Raises UserError if it is not configured or cannot start."""
     if transport.traits.hub_http:
         if not transport.urls:
             raise UserError(

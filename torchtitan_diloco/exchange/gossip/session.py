@@ -1,4 +1,7 @@
-"""One turn of gossip. There is no commit protocol: each island uses whatever arrives."""
+"""Exchanges between gossip islands: the sessions of a turn, their averages, and the copy of a state to a joining island.
+
+There is no commit protocol: each island uses whatever arrives.
+"""
 
 import json
 import math
@@ -19,14 +22,21 @@ from torchtitan_diloco.outer.codec.codec import Codec
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.util.runtime import threading, time
 
-# JOINED channel
-# Messages to and from a fixed set of peers. A failure drops the peer from the channel instead of raising.
-
 T = TypeVar("T")
 
 MESSAGE_VALUES = 1 << 19  # 2 MiB of float32
 POLL_S = 0.25
+WATCH_S = 0.05  # between two checks for a request of the state
 RETRY_DELAYS_S = (0.0, 0.0, 0.2)  # before each attempt of a request
+
+# The last byte of a message of an average.
+PLAIN = b"p"
+ENCODED = b"e"
+
+Stripe = tuple[str, int, int]
+"""A block's name and a range of its elements."""
+Snapshot = tuple[dict[str, Any], dict[str, torch.Tensor]]
+"""JSON metadata, and flat float32 tensors that are never modified."""
 
 
 def tensor_of(data: bytes | memoryview, dtype: type = np.float32) -> torch.Tensor:
@@ -35,9 +45,10 @@ def tensor_of(data: bytes | memoryview, dtype: type = np.float32) -> torch.Tenso
 
 
 class Channel:
-    """The messages of one turn, on the gateway. Thread-safe.
+    """One turn's messages to and from a fixed set of peers, on the gateway. Thread-safe.
 
-    A dropped peer stays dropped. A peer that restarts counts as lost, because the channel is bound to its incarnation.
+    A failure drops the peer from the channel instead of raising, and a dropped peer stays dropped. A peer that restarts
+    counts as lost, because the channel is bound to its incarnation.
 
     Attributes:
         missed: The dropped peers, each with the first reason. The reasons are only for the log.
@@ -125,9 +136,6 @@ class Channel:
         return False
 
 
-# JOINED session
-
-
 class Session(Channel):
     """Context manager that reports its progress in the island's status, so that no peer waits for it in vain.
 
@@ -159,7 +167,7 @@ class Session(Channel):
         with self._lock:
             self.mailbox.update(turn=self.turn + 1, active=False, dropped=[])
 
-    def greet(self, subject: Any = None, **fields: Any) -> dict[int, dict[str, Any]]:
+    def greet(self, subject: object = None, **fields: Any) -> dict[int, dict[str, Any]]:
         """Exchange JSON headers, and drop the partners whose group or ``subject`` differs. Return all headers."""
         header = {"group": self.group, "subject": subject, **fields}
         data = json.dumps(header).encode()
@@ -202,23 +210,13 @@ class Session(Channel):
         return status is not None and (status.turn, status.active) < (self.turn, True)
 
 
-# JOINED average
-# Weighted average over a session's group, computed in place and in stripes of a few messages.
-#
-# A pair swaps its values. A larger group runs a reduce-scatter and an all-gather, so each of M islands sends 2 (M - 1) / M
-# payloads. Wherever a message is missing, the island keeps its own values. Otherwise all islands get the same bits.
-
-# The last byte of a message.
-PLAIN = b"p"
-ENCODED = b"e"
-
-Stripe = tuple[str, int, int]
-"""A block's name and a range of its elements."""
-
-
 @dataclass(slots=True)
 class Average:
-    """One average, on the gateway.
+    """A weighted average over a session's group, computed on the gateway, in place and in stripes of a few messages.
+
+    A pair swaps its values. A larger group runs a reduce-scatter and an all-gather, so each of M islands sends
+    2 (M - 1) / M payloads. Wherever a message is missing, the island keeps its own values. Otherwise all islands get the
+    same bits.
 
     Attributes:
         values: Finite, flat float32 tensors by block. Overwritten with the result.
@@ -347,33 +345,25 @@ def _topic(kind: str, stripe: Stripe) -> str:
     return ":".join(map(str, (kind, *stripe)))
 
 
-# JOINED state_transfer
-# Copy an island's outer state to a joining island while training continues.
-#
-# The joiner names its source in its status, and then requests each message, so the state never piles up in an inbox.
-
-WATCH_S = 0.05
-
-Snapshot = tuple[dict[str, Any], dict[str, torch.Tensor]]
-"""JSON metadata, and flat float32 tensors that are never modified."""
-
-
 def serve_state(mailbox: Mailbox, snapshot: Callable[[], Snapshot]) -> None:
-    """Answer requests for this island's state until the mailbox stops."""
+    """Answer requests for this island's state until the mailbox stops. Training continues meanwhile.
+
+    The joiner names its source in its status, and then requests each message, so the state never piles up in an inbox.
+    """
     served = set()
     while not mailbox.stopped.wait(WATCH_S):
         for peer in mailbox.peers().values():
             if peer.source == mailbox.status.island and (peer.member, peer.request) not in served:
                 served.add((peer.member, peer.request))
-                mailbox.start_thread("gossip-state", _send, mailbox, peer, snapshot())
+                mailbox.start_thread("gossip-state", _send_state, mailbox, peer, snapshot())
 
 
-def _send(mailbox: Mailbox, peer: Status, snapshot: Snapshot) -> None:
+def _send_state(mailbox: Mailbox, peer: Status, snapshot: Snapshot) -> None:
     channel = Channel(mailbox, UNORDERED, {peer.island: peer})
     description, tensors = snapshot
     sizes = {name: len(flat) for name, flat in tensors.items()}
     channel.send(peer.island, f"state:{peer.request}", json.dumps([description, sizes]).encode())
-    pieces = _pieces(tensors, peer.request)
+    pieces = _state_pieces(tensors, peer.request)
 
     def send(topic: str) -> None:
         if channel.receive(peer.island, f"get:{topic}") is not None:
@@ -391,7 +381,7 @@ def fetch_state(mailbox: Mailbox, source: Status) -> Snapshot:
     header = channel.receive(peer, f"state:{request}")
     description, sizes = json.loads(header) if header else ({}, {})
     tensors = {name: torch.empty(size, dtype=torch.float32) for name, size in sizes.items()}
-    pieces = _pieces(tensors, request)
+    pieces = _state_pieces(tensors, request)
 
     def fetch(topic: str) -> None:
         channel.send(peer, f"get:{topic}", b"")
@@ -409,7 +399,7 @@ def fetch_state(mailbox: Mailbox, source: Status) -> Snapshot:
     return description, tensors
 
 
-def _pieces(tensors: dict[str, torch.Tensor], request: int) -> dict[str, torch.Tensor]:
+def _state_pieces(tensors: dict[str, torch.Tensor], request: int) -> dict[str, torch.Tensor]:
     return {
         f"state:{request}:{name}:{i}": piece
         for name, flat in tensors.items()

@@ -1,4 +1,4 @@
-"""A gateway's requests to the hub, and the status that its threads share."""
+"""A gateway's requests to the hub: their shared status, their retries, and their time limits during a shutdown."""
 
 import logging
 from collections.abc import Callable
@@ -16,10 +16,7 @@ from torchtitan_diloco.errors import (
 )
 from torchtitan_diloco.exchange.hub_client.http import Link
 from torchtitan_diloco.exchange.timeouts import Deadline
-from torchtitan_diloco.exchange.transport import (
-    Outcome,
-    Waiting,
-)
+from torchtitan_diloco.exchange.transport import Outcome, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http.client import token_remedy
@@ -29,20 +26,19 @@ from torchtitan_diloco.util.runtime import report_only, start_thread, threading,
 
 logger = logging.getLogger(__name__)
 
-# JOINED retry
-# Retry policy for requests that the hub rejects.
-#
-# A joining island exits immediately, because its settings may need correcting; its Slurm job decides whether to try again.
-# For an island that was accepted earlier the hub must have changed, so the island waits for an operator to restore it.
-
-REVOKED = (
+REVOKED_ADVICE = (
     ", so its token has been revoked or replaced. If this site is retired, cancel its jobs. Otherwise, have the hub's "
     "operator restore the token, or put a new one in the file"
 )
 
+GOODBYE_S = 3.0  # for the hub to answer the leave notification
+
 
 class RetryPolicy:
     """Decides whether to retry a rejected request.
+
+    A joining island exits immediately, because its settings may need correcting; its Slurm job decides whether to try
+    again. For an island that was accepted earlier the hub must have changed, so it waits for an operator to restore it.
 
     Rank 0's threads share it without a lock. The timeout runs from the first rejection to any thread's next success.
 
@@ -65,27 +61,29 @@ class RetryPolicy:
         """Record a successful request."""
         self._since = None
 
-    def hear(self, refusal: RequestError, member: bool) -> str:
+    def hear(self, error: RequestError, member: bool) -> str:
         """Record a rejection and return the status to display while retrying.
 
         Raises UserError if retrying cannot help, and HubUnavailable when a member times out.
         """
-        if refusal.kind in ("stranger", "gone", "busy"):
-            return str(refusal)
-        if refusal.defaults is not None:
-            raise OtherDefaults(refusal.defaults) from refusal
-        mismatch = Problem.of(refusal).mismatch(here=f"island {self._island}", there="the hub")
+        if error.kind in ("stranger", "gone", "busy"):
+            return str(error)
+        if error.defaults is not None:
+            raise OtherDefaults(error.defaults) from error
+        mismatch = Problem.of(error).mismatch(here=f"island {self._island}", there="the hub")
         if mismatch and not member:
-            raise mismatch from refusal
-        sentence = str(mismatch or self._sentence(refusal))
+            raise mismatch from error
+        sentence = str(mismatch or self._explain(error))
         # An evicted or replaced incarnation is never accepted again, so even a member does not wait.
-        if refusal.kind == "unseated":
-            raise UserError(sentence) from refusal
-        if not member and refusal.kind == "forbidden" and not self._token_file:
-            raise WrongToken(sentence) from refusal
+        if error.kind == "unseated":
+            raise UserError(sentence) from error
+        if not member and error.kind == "forbidden" and not self._token_file:
+            raise WrongToken(sentence) from error
         if not member:
-            raise HubRefusal(sentence) from refusal
-        advice = REVOKED if refusal.kind == "forbidden" else "; restart the hub with its previous settings"
+            raise HubRefusal(sentence) from error
+        advice = (
+            REVOKED_ADVICE if error.kind == "forbidden" else "; restart the hub with its previous settings"
+        )
         self._last_rejection = f"{sentence}. The hub accepted this island earlier{'' if mismatch else advice}"
         if self._since is None:
             self._since = self._now()
@@ -109,24 +107,21 @@ class RetryPolicy:
             )
         return f"{why}; before that, {self._last_rejection}" if why else self._last_rejection
 
-    def _sentence(self, refusal: RequestError) -> str:
-        if refusal.kind == "untrusted":
-            return str(refusal)
-        if refusal.kind == "forbidden":
+    def _explain(self, error: RequestError) -> str:
+        if error.kind == "untrusted":
+            return str(error)
+        if error.kind == "forbidden":
             return (
                 f"transport.token_file ({self._token_file or 'not set'}): the hub does not let island {self._island} "
-                f"in: {refusal}; {token_remedy(self._token_file, self._island)}"
+                f"in: {error}; {token_remedy(self._token_file, self._island)}"
             )
-        sentence = f"the hub refuses island {self._island}: {refusal}"
-        if refusal.kind != "other_run":
+        sentence = f"the hub refuses island {self._island}: {error}"
+        if error.kind != "other_run":
             return sentence
         return (
             f"{sentence}; give the islands and their hub the same job.name. A hub that `run` has started accepts "
             "only the islands of that `run`"
         )
-
-
-# JOINED connection
 
 
 class Connection:
@@ -155,7 +150,8 @@ class Connection:
         self.last_progress = float("-inf")
         self.transfer_s = 0.0
         self._counted_until = float("-inf")
-        self.following = self.rolled_back = False
+        self.following = False
+        self.rolled_back = False
         self.stopped = threading.Event()
         self.closed = threading.Event()
 
@@ -241,19 +237,13 @@ class Connection:
             raise Resumable("this island has left")
 
 
-# JOINED shutdown
-# Bound the wait for an unresponsive hub during shutdown, so that the island can checkpoint and exit.
-#
-# The hub may still count a slot abandoned here, as if the island had been killed after sending. The checkpoint predates the
-# slot, and a rejoining island replaces its contribution with the hub's committed state, so nothing counts twice.
-
-GOODBYE_S = 3.0
-
-
 class WithdrawalTimeout:
     """Gives the hub ``seconds`` in total to resolve withdrawn slots; torchrun kills 30 s after its SIGTERM.
 
-    Used from rank 0's training thread.
+    The hub may still count a slot abandoned here, as if the island had been killed after sending. The checkpoint predates
+    the slot, and a rejoining island replaces its contribution with the hub's committed state, so nothing counts twice.
+
+    Rank 0's training thread uses it, so that the island can checkpoint and exit although the hub does not respond.
     """
 
     def __init__(self, seconds: float, now: Callable[[], float] = time.monotonic) -> None:
@@ -279,12 +269,12 @@ class WithdrawalTimeout:
         return Outcome(slot, "withdrawn", reason=f"asked to stop, and no response from {whom}")
 
 
-def notify_leave(say: Callable[[], object], to: str) -> None:
+def notify_leave(send: Callable[[], object], to: str) -> None:
     """Send the leave notification, waiting at most ``GOODBYE_S``. The hub detects the departure even without it."""
 
     def run() -> None:
         try:
-            say()
+            send()
         # RuntimeError comes from a client that was closed meanwhile.
         except (Unreachable, RequestError, UserError, RuntimeError) as error:
             logger.debug("no goodbye: %s", error)

@@ -38,13 +38,17 @@ from torchtitan_diloco.util.runtime import report_only, start_thread, threading,
 
 logger = logging.getLogger(__name__)
 
-# JOINED catch_up
-# Bring an outer state up to date by replaying the hub's result log.
-
 MEASURED = 3
 """Results that are timed before the log is compared with the state. The first may compile the outer step."""
 LEAST_SAVING_S = 60.0
 """The state must save this much time, because only the log tells the island's events and ledger of every slot."""
+
+HUB_SOURCE = -1
+"""Source id of the hub in heal events."""
+LOST_COMMITS = "the hub has lost commits that this island holds"
+POLL_S = 0.05  # while the join waits for the early download to stop
+
+LogEntries = Sequence[Mapping[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +62,9 @@ class Replayed:
 
 
 class LogReader:
-    """Downloads and applies log entries. ``get`` fetches the missing ranges of a path; an interrupted download resumes.
+    """Brings an outer state up to date by replaying the hub's result log.
+
+    ``get`` fetches the missing ranges of a path, so an interrupted download resumes.
 
     One thread of rank 0 uses it at a time: that of a join or heal, or the follower's. A result changes a state only if
     its outer step gives the hub's digest.
@@ -81,12 +87,12 @@ class LogReader:
         """Prefer the log until the island is level, or each download's backlog could cause the next download."""
         self._has_taken_state = True
 
-    def polled(self, state: OuterState, entries: Sequence[Mapping[str, Any]] | None) -> None:
+    def polled(self, state: OuterState, entries: LogEntries | None) -> None:
         """Note the hub's whole reply to a request for the log. One sync interval of entries counts as level."""
         if entries is not None and len(entries) <= len(state.states):
             self._has_taken_state = False
 
-    def is_slower(self, state: OuterState, entries: Sequence[Mapping[str, Any]]) -> bool:
+    def is_slower(self, state: OuterState, entries: LogEntries) -> bool:
         """Whether to download the state instead of replaying ``entries``, judging by the latest results.
 
         The hub has compared the bytes. But each result also takes an outer step, which can outlast its download.
@@ -102,7 +108,7 @@ class LogReader:
         return log_s > state_bytes * self._download.seconds + LEAST_SAVING_S
 
     def catch_up(
-        self, state: OuterState, target: str, request: Callable[[str], Sequence[Mapping[str, Any]] | None]
+        self, state: OuterState, target: str, request: Callable[[str], LogEntries | None]
     ) -> list[Replayed]:
         """Bring ``state`` to the state named ``target``, or leave it unchanged. Return the replayed slots.
 
@@ -165,13 +171,6 @@ def _without_tensors(state: OuterState) -> OuterState:
     return replace(
         state.copy(), states=[replace(s, anchor=empty, momentum=None, extra={}) for s in state.states]
     )
-
-
-# JOINED state_transfer
-
-HUB_SOURCE = -1
-"""Source id of the hub in heal events."""
-LOST_COMMITS = "the hub has lost commits that this island holds"
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +302,7 @@ class StateTransfer:
     def _replay(self, state: OuterState, target: str, joining: bool) -> int:
         """Bring ``state`` to the one named ``target`` if the result log is the quicker way. Return the bytes."""
 
-        def request(start: str) -> Any:
+        def request(start: str) -> LogEntries | None:
             entries = self._request_log(start, target)
             self.log.polled(state, entries)
             return entries
@@ -324,9 +323,11 @@ class StateTransfer:
         self._replayed_bytes = 0
         return received
 
-    def _request_log(self, start: str, end: str = "") -> Any:
+    def _request_log(self, start: str, end: str = "") -> LogEntries | None:
         """Return the log's entries between two states, or None if the island has to download the later state."""
-        return self._connection.ask("POST", "/log", PollLog(start, end).to_json(), wait=0)["entries"]
+        reply = self._connection.ask("POST", "/log", PollLog(start, end).to_json(), wait=0)
+        entries: LogEntries | None = reply["entries"]
+        return entries
 
     def progress(self) -> str:
         return self._downloader.progress()
@@ -340,20 +341,14 @@ class StateTransfer:
         self._connection.show(None)
 
 
-# JOINED early_download
-# Download the hub's state while a job is still loading its checkpoint.
-#
-# The job cannot join yet, because a join may found or amend the run, and the checkpoint may turn out to be damaged. So this
-# download only reads, and the join decides whether its tensors are of use. Every failure is left for the join to report.
-
-POLL_S = 0.05
-
-
 class EarlyDownload:
-    """Runs on rank 0, in a thread and over connections of its own.
+    """Downloads the hub's state while a job is still loading its checkpoint.
 
-    While it downloads, the checkpoint's outer state is mapped from its files, so that the two states do not both take
-    memory. ``_lock`` guards ``_offer`` and ``_loaded``.
+    The job cannot join yet, because a join may bootstrap or amend the run, and the checkpoint may turn out to be damaged.
+    So this download only reads, and the join decides whether its tensors are of use. The join also reports any failure.
+
+    It runs on rank 0, in a thread and over connections of its own. Meanwhile, the checkpoint's outer state is mapped from
+    its files, so that the two states do not both take memory. ``_lock`` guards ``_offer`` and ``_loaded``.
 
     Args:
         member: The island and the incarnation that will join.
@@ -433,7 +428,8 @@ class EarlyDownload:
 
     def _accept(self, offer: StateOffer, saved: Mapping[str, Any]) -> bool:
         """Return whether to download. A hub that is behind the checkpoint will take the island's state instead."""
-        theirs, mine = (standing(generation_of(state), state["slot"]) for state in (offer.state, saved))
+        theirs = standing(generation_of(offer.state), offer.state["slot"])
+        mine = standing(generation_of(saved), saved["slot"])
         with self._lock:
             if self._is_stopped or theirs <= mine:
                 return False

@@ -1,4 +1,8 @@
-"""An island's state for one slot attempt, and the effects that the protocol returns to its transport."""
+"""The values that the slot protocol works with.
+
+A ``Message`` goes to another island over the control plane, and has a JSON form. An ``Effect`` is an instruction that the
+protocol returns to its transport. An ``Offer`` is an island's state for one slot, from which its transfers are planned.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -13,15 +17,14 @@ from torchtitan_diloco.outer.merge.tensor_merger import TensorMerger
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet
 from torchtitan_diloco.outer.state import OuterStep, OuterStepResult
 
-# JOINED peer_messages
-# Control-plane messages between islands, as plain values with a JSON form.
-
 Status = Literal["committed", "void", "undecided", "failed", "behind"]
+Stage = Literal["whole", "slices", "merged"]
+"""Transfer stage: whole payloads to all members, or slices to their owners followed by merged slices to all."""
 
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
-    """A membership everybody in it agrees on. ``id`` is never used twice in a run."""
+    """A membership on which all of its members agree. ``id`` is never used twice in a run."""
 
     id: str
     members: tuple[Member, ...]
@@ -34,7 +37,9 @@ class Epoch:
 class Announce:
     """Header of the sender for a slot under an epoch.
 
-    serial: orders the sender's announcements. floor: the sender will not attempt slots below it any more.
+    Attributes:
+        serial: Orders the sender's announcements.
+        floor: The sender will not attempt slots below it any more.
     """
 
     epoch: str
@@ -101,12 +106,6 @@ def from_json(data: Mapping[str, Any]) -> Message:
     if not isinstance(message.slot, int) or not isinstance(message.epoch, str):
         raise ValueError(f"malformed message: slot {message.slot!r}, epoch {message.epoch!r}")
     return message
-
-
-# JOINED messages
-
-Stage = Literal["whole", "slices", "merged"]
-"""Transfer stage: whole payloads to all members, or slices to their owners followed by merged slices to all."""
 
 
 class Phase(Enum):
@@ -219,12 +218,11 @@ class Offer:
         return [m for m in self.epoch.members if m != me and m.island in needed]
 
 
-# JOINED transfer_plan
-# Plan an attempt's transfers: whole payloads among few islands, slices to their owners and back among many.
-
-
 def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
-    """Plan the first transfer after participants are selected. All members compute the same plan."""
+    """Plan the first transfer after participants are selected. All members compute the same plan.
+
+    Few islands exchange whole payloads. Many send slices to their owners, and ``second_transfer`` brings them back.
+    """
     assert offer.participants is not None
     members = offer.participants.members
     contributors = offer.participants.contributors
@@ -241,14 +239,14 @@ def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
     # A non-contributing member receives the result and owns slices, but sends no delta.
     if island not in contributors:
         sends = [offer.payload[:0]] * len(members)
-    return _bulk(offer, stage, sends, [size if i in contributors else 0 for i in members])
+    return _transfer(offer, stage, sends, [size if i in contributors else 0 for i in members])
 
 
 def second_transfer(offer: Offer, part: torch.Tensor) -> Transfer:
     """Plan the all-gather of the merged slices."""
     assert offer.participants is not None and offer.division is not None
     coming = [offer.division.nbytes(i) for i in offer.participants.members]
-    return _bulk(offer, "merged", [part] * len(coming), coming)
+    return _transfer(offer, "merged", [part] * len(coming), coming)
 
 
 def _slice_sizes(
@@ -266,7 +264,7 @@ def _slice_sizes(
     return sizes, result_sizes
 
 
-def _bulk(offer: Offer, stage: Stage, sends: Sequence[torch.Tensor], sizes: Sequence[int]) -> Transfer:
+def _transfer(offer: Offer, stage: Stage, sends: Sequence[torch.Tensor], sizes: Sequence[int]) -> Transfer:
     assert offer.epoch is not None and offer.participants is not None
     offer.stage = stage
     members = tuple(m for m in offer.epoch.members if m.island in offer.participants.members)
