@@ -6,14 +6,4 @@ from torchtitan_diloco.semi_sync.methods.decoupled.method import Decoupled
 from torchtitan_diloco.semi_sync.methods.gossip.method import Gossip
 from torchtitan_diloco.semi_sync.methods.sync.method import GradientSync
 
-__all__ = [
-    "Decoupled",
-    "Discarded",
-    "Gossip",
-    "GradientSync",
-    "Setup",
-    "diloco",
-    "local_sgd",
-    "make_method",
-    "none",
-]
+__all__ = ["Decoupled", "Discarded", "Gossip", "GradientSync", "Setup", "diloco", "make_method", "none"]

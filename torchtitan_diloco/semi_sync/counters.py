@@ -1,4 +1,4 @@
-"""Count the work in each fragment's unsent progress, and the slots that have failed in a row."""
+"""Account for an island's progress: the unsent work of each fragment, consecutive failed slots, and skipped steps."""
 
 import logging
 from collections.abc import Iterable
@@ -7,8 +7,6 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.semi_sync.base import Setup
 
 logger = logging.getLogger(__name__)
-
-# JOINED counters
 
 
 class WorkCounters:
@@ -53,10 +51,6 @@ class FailureLimit:
                 f"semi_sync.max_failed_slots = {self._limit}: that many slots in a row have failed, the last one because "
                 f"{reason}; fix the cause, or raise the limit (0 = no limit)"
             )
-
-
-# JOINED skipped_steps
-# Log the inner steps that an island skips.
 
 
 def log_skipped_steps(setup: Setup, step: int, target: int, reason: str) -> None:

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar, cast
 
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.group import IslandGroup
@@ -14,10 +14,8 @@ from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 
-# JOINED waiting
-# Wait for external events on all ranks together, so that no rank times out in a collective.
-
 T = TypeVar("T")
+G = TypeVar("G")
 
 REPORT_S = 5.0  # interval between reports of a long wait
 
@@ -33,7 +31,8 @@ def wait_for(
 ) -> T:
     """Poll on the gateway until there is a value, and broadcast it.
 
-    This is a collective: the training thread of every rank must call it.
+    This is a collective: the training thread of every rank must call it. The ranks wait together, so that none times out
+    in another collective.
 
     Args:
         group: The island's ranks.
@@ -48,7 +47,7 @@ def wait_for(
     reported = time.monotonic()
     draining = False
     while True:
-        message: tuple[str, Any] | None = None
+        message: tuple[str, T | Exception | None] | None = None
         if group.is_gateway:
             try:
                 drain.raise_failure()
@@ -58,7 +57,7 @@ def wait_for(
                 message = ("error", error)
         kind, value = group.broadcast(message)
         if kind == "done":
-            return value  # type: ignore[no-any-return]
+            return cast(T, value)
         if kind == "error":
             raise value
         # A signal may reach only one rank. All ranks agree on ``draining``, so they skip this collective together.
@@ -78,11 +77,6 @@ def report(trace: Trace, waiting: Waiting) -> None:
     fields = {"for": waiting.target, "since": waiting.since, "why": waiting.why}
     trace.event("waiting", **fields, brief=waiting.brief or waiting.why, is_download=waiting.is_download)
     logger.info("waiting (%.0f s so far) for %s", time.time() - waiting.since, waiting)
-
-
-# JOINED gateway_calls
-
-G = TypeVar("G")
 
 
 class GatewayCalls(Generic[G]):

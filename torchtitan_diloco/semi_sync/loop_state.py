@@ -64,7 +64,7 @@ class LoopState:
     rejected_scale = 0.0
     """The ``lr_scale`` at which the guard has rejected the island, until it passes again or gets a lower one."""
     corrected_scale = 0.0
-    """A lower ``lr_scale`` that the island uses before the run does, or 0. See ``corrections``."""
+    """A lower ``lr_scale`` that the island uses before the run does, or 0. See ``guard.corrections``."""
 
     def __init__(self, setup: Setup, optimizer: OuterOptimizer | None = None) -> None:
         config = setup.config

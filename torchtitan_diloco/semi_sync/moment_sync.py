@@ -15,11 +15,8 @@ from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.titan.utils import init_optim_state
 
-# JOINED moments
-# Gather and scatter the inner Adam optimizer's moments, which are sharded like their parameters.
 
-
-def require_adam(optimizers: Sequence[Optimizer]) -> None:
+def _require_adam(optimizers: Sequence[Optimizer]) -> None:
     """Raise UserError unless all optimizers keep Adam's moments."""
     if not optimizers or not all(
         isinstance(each, torch.optim.Adam | torch.optim.AdamW) for each in optimizers
@@ -42,7 +39,8 @@ def prepare_state(optimizers: Sequence[Optimizer], steps: int) -> None:
 class IslandMoment(IslandParameters):
     """One moment of all parameters, in the representation of ``outer.slots``.
 
-    Tensors without optimizer state, such as buffers, read as zero and ignore writes.
+    Adam's moments are sharded like their parameters, so they are gathered and scattered in the same way. Tensors
+    without optimizer state, such as buffers, read as zero and ignore writes.
     """
 
     def __init__(self, parameters: IslandParameters, optimizers: Sequence[Optimizer], name: str) -> None:
@@ -83,11 +81,9 @@ class IslandMoment(IslandParameters):
                 moment.copy_(values.view_as(moment), non_blocking=True)
                 (moment.square_() if self._name == EXP_AVG_SQ else moment).mul_(correction)
                 # Keep v >= m^2. Otherwise an embedding row that only other islands have trained would move by m / eps.
-                (m, m_correction), (v, v_correction) = moments[EXP_AVG], moments[EXP_AVG_SQ]
+                m, m_correction = moments[EXP_AVG]
+                v, v_correction = moments[EXP_AVG_SQ]
                 v.clamp_(min=(m / m_correction).square_().mul_(v_correction))
-
-
-# JOINED moment_sync
 
 
 class MomentSync:
@@ -109,7 +105,7 @@ class MomentSync:
         self._own: dict[int, int] = {}  # on the gateway, the version of each fragment at ``keep_own``
         self._optimizers = setup.replica.optimizers if setup.replica else ()
         if self._schedule.periods or any(self._schedule.fisher):
-            require_adam(self._optimizers)
+            _require_adam(self._optimizers)
 
     def sent(self, index: int, slot: int, chosen: Collection[str] = ()) -> dict[str, IslandMoment]:
         """Return the moments that a slot carries for fragment ``index``."""
@@ -146,7 +142,8 @@ class MomentSync:
     ) -> None:
         if not wanted:
             return
-        held, version = (outer.states[index].extra, outer.states[index].version) if outer else ({}, 0)
+        held = outer.states[index].extra if outer else {}
+        version = outer.states[index].version if outer else 0
         names = [name for name in wanted if name in held]
         if joining and (own := self._own.get(index)) is not None:
             # The optimizer's own moments are newer than the run's, unless the run has averaged them since.

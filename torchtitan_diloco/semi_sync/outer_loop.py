@@ -1,11 +1,10 @@
-"""Base class of methods that exchange fragments in slots.
+"""Base class of methods that exchange fragments in slots, with their checkpoints and their global model.
 
 Subclasses define what an inner step and a slot do (see ``methods/diloco.py``). A method owns a ``LoopState``, which has
-what the island knows, and three modules work on that state:
+what the island knows, and two other modules work on that state:
 
-- ``entry`` joins, resumes, heals and follows rollbacks.
-- ``corrections`` checks the loss, and lowers the learning rate of a rejected island or stops it.
-- ``loop_checkpoint`` saves and restores the loop.
+- ``entry.ranks`` joins, resumes, heals and follows rollbacks.
+- ``guard.corrections`` checks the loss, and lowers the learning rate of a rejected island or stops it.
 """
 
 import weakref
@@ -34,15 +33,162 @@ from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.session import Session
 
-# JOINED loop_checkpoint
-# Describe an outer loop for a checkpoint, and restore it. No function is a collective.
-#
-# A description has the outer state under "outer", and what only this island knows under "own". TorchTitan's part of the
-# checkpoint has the weights, the inner optimizer and the data loader.
+
+class OuterLoop(SemiSync):
+    """One rank's part of an island's outer loop. The training threads of all ranks make each call together."""
+
+    _left = False
+
+    def __init__(self, loop: LoopState, entry_class: type[Entry] = Entry) -> None:
+        self.setup = loop.setup
+        self.loop = loop
+        self.corrections = Corrections(loop)
+        # Without a reference cycle, the outer state's memory is freed as soon as the method is dropped.
+        method = weakref.proxy(self)
+        self.run_entry = entry_class(loop, checkpoint=lambda: method.state())
+
+    @property
+    def outer(self) -> OuterState | None:
+        """The anchors and the outer optimizer's state. None except on the gateway."""
+        return self.loop.outer
+
+    @property
+    def next_slot(self) -> int:
+        """The slot that the island sends next."""
+        return self.loop.next_slot
+
+    @property
+    def rollbacks(self) -> tuple[Rollback, ...]:
+        return self.loop.rollbacks
+
+    @abstractmethod
+    def exchange(self, step: int) -> int:
+        """Apply the results and send the fragments due after ``step``. Return the step to continue from."""
+
+    def begin(self, progress: int) -> int:
+        loop = self.loop
+        setup = self.setup
+        loop.begun = progress
+        loop.initial_tokens = self.inherited_tokens or tokens_before(progress, setup.steps, setup.tokens or 0)
+        loop.initial_amendments = self.inherited_amendments
+        if loop.budget and loop.initial_tokens >= loop.budget.tokens:
+            return loop.clock.last_step
+        return loop.clock.own_step(progress)
+
+    def join(self, step: int) -> int:
+        loop = self.loop
+        step = self.run_entry.join(step)
+        if self.run_entry.situation is Situation.FINISHED:
+            return step
+        self.setup.trace.step = step
+        self.setup.trace.event("join", slot=loop.next_slot)
+        loop.token_account.open([loop.unmerged_tokens(i) for i in range(len(loop.fragments))])
+        if self.setup.dump_sends and self.outer and step == 0:
+            loop.dump("founding", list(enumerate(unsharded(state.anchor) for state in self.outer.states)))
+        self.corrections.after_join()
+        # The island may have stopped or joined between a slot's last inner step and its outcome.
+        return self.exchange(step)
+
+    def inner_step(self, step: int, train: Callable[[int], None]) -> int:
+        loop = self.loop
+        loop.rewarm.before_step()
+        if loop.session:
+            loop.session.before_step(loop.own_interval(loop.next_slot))
+        loop.data.before_step(self.outer)
+        return super().inner_step(step, train)
+
+    def keep_alive(self) -> None:
+        """Tell the transport that the training loop is making progress between two steps."""
+        session = self.loop.session
+        if session and session.transport:
+            session.transport.publish(session.state)
+
+    def progress(self, step: int) -> int:
+        return self.loop.clock.progress(step)
+
+    def schedule_step(self, step: int) -> int:
+        loop = self.loop
+        if loop.budget is None:
+            return self.progress(step)
+        return loop.budget.schedule_step(loop.clock, step, loop.counters.tokens)
+
+    def lr_scale(self) -> float:
+        return self.loop.lr_scale()
+
+    def last_step(self) -> int:
+        return self.loop.clock.last_step
+
+    def complete(self) -> bool:
+        return self.loop.complete()
+
+    def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
+        return [(fragment, self.loop.anchor(fragment.index)) for fragment in self.loop.fragments]
+
+    def checkpoint_revision(self) -> int:
+        return super().checkpoint_revision() + self.loop.taken
+
+    def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+        session = self.loop.session
+        if session is None or session.outer is None:
+            return {}, {}
+        return describe_loop(self.loop, session)
+
+    def allocate(self, name: str) -> torch.Tensor | None:
+        """Return the sharded tensor to read an entry of ``state`` into, or None if rank 0 holds it."""
+        index = name.rpartition(".")[2]
+        known = index.isdigit() and int(index) < len(self.loop.fragments)
+        return self.loop.storage.new_values(int(index)) if known else None
+
+    def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
+        _restore_loop(self.loop, self.run_entry.gateway, description, tensors)
+
+    def leave(self, reason: str) -> None:
+        loop = self.loop
+        buffer_pool.release()
+        loop.token_account.close(reason)
+        if loop.session:
+            loop.session.leave(reason)
+        loop.storage.before_replace = lambda description: None  # it refers to this object
+        if reason == "done" and not self._left:
+            loop.storage.wait_for_rank_zero()
+        self._left = True
+
+
+@contextmanager
+def global_model(method: SemiSync, setup: Setup, reach: float = 0.0) -> Iterator[None]:
+    """Hold the global parameters inside the context, and restore the local ones exactly on exit. Call on all ranks.
+
+    Each rank keeps its own shards in host memory meanwhile, so neither the GPUs nor the gateway hold a second model.
+    With ``reach``, the parameters move that many times the way from the global to the local ones.
+    """
+    assert setup.replica is not None
+    fragments = method.global_parameters()
+    setup.replica.reshard()
+    shards = setup.replica.tensors(moments=False) if fragments else []
+    saved = [shard.to("cpu", copy=True) for shard in shards]
+    load = method.loop.data_path.load if isinstance(method, OuterLoop) else setup.parameters.scatter
+    try:
+        with setup.replica.masters.left_alone():
+            for fragment, values in fragments:
+                load(fragment, values)
+        for shard, local in zip(shards, saved, strict=True):
+            if reach and shard.is_floating_point():
+                shard.lerp_(local.to(shard.device), reach)
+        # Wait for the scatter here, since model collectives have a short timeout.
+        setup.group.any(flag=False)
+        yield
+    finally:
+        setup.replica.reshard()
+        for shard, local in zip(shards, saved, strict=True):
+            shard.copy_(local)
 
 
 def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-    """Return the description and the flat tensors. Gateway only; a background thread calls this to store a fork."""
+    """Return the loop's description and flat tensors for a checkpoint. Gateway only, and not a collective.
+
+    The description has the outer state under "outer", and what only this island knows under "own". TorchTitan's part of the
+    checkpoint has the weights, the inner optimizer and the data loader. A background thread calls this to store a fork.
+    """
     sent, snapshots = loop.snapshots.state(loop.flights, loop.token_account.joins)
     scales = loop.rejected_scale, loop.corrected_scale
     own = {
@@ -67,13 +213,13 @@ def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], di
     return {"outer": session.state.describe(), "own": own}, tensors
 
 
-def restore_loop(
+def _restore_loop(
     loop: LoopState,
     gateway: EntryGateway | None,
     description: dict[str, Any],
     tensors: dict[str, torch.Tensor],
 ) -> None:
-    """Load the result of ``describe_loop`` on every rank. Raises ValueError if it does not fit the settings."""
+    """Load the result of ``describe_loop`` on every rank, without a collective. Raises ValueError if it does not fit."""
     own = description["own"]
     outer = description["outer"]
     LoopLayout(
@@ -123,165 +269,3 @@ def _restore_own(
 def _sync_intervals(loop: LoopState) -> tuple[int, int]:
     """Return the island's sync interval and the run's."""
     return loop.setup.sync_every or loop.clock.sync_every, loop.clock.sync_every
-
-
-# JOINED outer_loop
-
-
-class OuterLoop(SemiSync):
-    """One rank's part of an island's outer loop. The training threads of all ranks make each call together."""
-
-    _left = False
-
-    def __init__(self, loop: LoopState, entry_class: type[Entry] = Entry) -> None:
-        self.setup = loop.setup
-        self.loop = loop
-        self.corrections = Corrections(loop)
-        # Without a reference cycle, the outer state's memory is freed as soon as the method is dropped.
-        method = weakref.proxy(self)
-        self.run_entry = entry_class(loop, checkpoint=lambda: method.state())
-
-    @property
-    def outer(self) -> OuterState | None:
-        """The anchors and the outer optimizer's state. None except on the gateway."""
-        return self.loop.outer
-
-    @property
-    def next_slot(self) -> int:
-        """The slot that the island sends next."""
-        return self.loop.next_slot
-
-    @property
-    def rollbacks(self) -> tuple[Rollback, ...]:
-        return self.loop.rollbacks
-
-    @abstractmethod
-    def exchange(self, step: int) -> int:
-        """Apply the results and send the fragments due after ``step``. Return the step to continue from."""
-
-    # ---- joining -----------------------------------------------------------------------------------------------------
-
-    def begin(self, progress: int) -> int:
-        loop = self.loop
-        setup = self.setup
-        loop.begun = progress
-        loop.initial_tokens = self.inherited_tokens or tokens_before(progress, setup.steps, setup.tokens or 0)
-        loop.initial_amendments = self.inherited_amendments
-        if loop.budget and loop.initial_tokens >= loop.budget.tokens:
-            return loop.clock.last_step
-        return loop.clock.own_step(progress)
-
-    def join(self, step: int) -> int:
-        loop = self.loop
-        step = self.run_entry.join(step)
-        if self.run_entry.situation is Situation.FINISHED:
-            return step
-        self.setup.trace.step = step
-        self.setup.trace.event("join", slot=loop.next_slot)
-        loop.token_account.open([loop.unmerged_tokens(i) for i in range(len(loop.fragments))])
-        if self.setup.dump_sends and self.outer and step == 0:
-            loop.dump("founding", list(enumerate(unsharded(state.anchor) for state in self.outer.states)))
-        self.corrections.after_join()
-        # The island may have stopped or joined between a slot's last inner step and its outcome.
-        return self.exchange(step)
-
-    # ---- stepping ----------------------------------------------------------------------------------------------------
-
-    def inner_step(self, step: int, train: Callable[[int], None]) -> int:
-        loop = self.loop
-        loop.rewarm.before_step()
-        if loop.session:
-            loop.session.before_step(loop.own_interval(loop.next_slot))
-        loop.data.before_step(self.outer)
-        return super().inner_step(step, train)
-
-    def keep_alive(self) -> None:
-        """Tell the transport that the training loop is making progress between two steps."""
-        session = self.loop.session
-        if session and session.transport:
-            session.transport.publish(session.state)
-
-    def progress(self, step: int) -> int:
-        return self.loop.clock.progress(step)
-
-    def schedule_step(self, step: int) -> int:
-        loop = self.loop
-        if loop.budget is None:
-            return self.progress(step)
-        return loop.budget.schedule_step(loop.clock, step, loop.counters.tokens)
-
-    def lr_scale(self) -> float:
-        return self.loop.lr_scale()
-
-    def last_step(self) -> int:
-        return self.loop.clock.last_step
-
-    def complete(self) -> bool:
-        return self.loop.complete()
-
-    def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
-        return [(fragment, self.loop.anchor(fragment.index)) for fragment in self.loop.fragments]
-
-    # ---- checkpointing and leaving -----------------------------------------------------------------------------------
-
-    def checkpoint_revision(self) -> int:
-        return super().checkpoint_revision() + self.loop.taken
-
-    def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-        session = self.loop.session
-        if session is None or session.outer is None:
-            return {}, {}
-        return describe_loop(self.loop, session)
-
-    def allocate(self, name: str) -> torch.Tensor | None:
-        """Return the sharded tensor to read an entry of ``state`` into, or None if rank 0 holds it."""
-        index = name.rpartition(".")[2]
-        known = index.isdigit() and int(index) < len(self.loop.fragments)
-        return self.loop.storage.new_values(int(index)) if known else None
-
-    def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
-        restore_loop(self.loop, self.run_entry.gateway, description, tensors)
-
-    def leave(self, reason: str) -> None:
-        loop = self.loop
-        buffer_pool.release()
-        loop.token_account.close(reason)
-        if loop.session:
-            loop.session.leave(reason)
-        loop.storage.before_replace = lambda description: None  # it refers to this object
-        if reason == "done" and not self._left:
-            loop.storage.wait_for_rank_zero()
-        self._left = True
-
-
-# JOINED global_model
-# Temporarily load a method's global parameters into the island's model.
-
-
-@contextmanager
-def global_model(method: SemiSync, setup: Setup, reach: float = 0.0) -> Iterator[None]:
-    """Hold the global parameters inside the context, and restore the local ones exactly on exit. Call on all ranks.
-
-    Each rank keeps its own shards in host memory meanwhile, so neither the GPUs nor the gateway hold a second model.
-    With ``reach``, the parameters move that many times the way from the global to the local ones.
-    """
-    assert setup.replica is not None
-    fragments = method.global_parameters()
-    setup.replica.reshard()
-    shards = setup.replica.tensors(moments=False) if fragments else []
-    saved = [shard.to("cpu", copy=True) for shard in shards]
-    load = method.loop.data_path.load if isinstance(method, OuterLoop) else setup.parameters.scatter
-    try:
-        with setup.replica.masters.left_alone():
-            for fragment, values in fragments:
-                load(fragment, values)
-        for shard, local in zip(shards, saved, strict=True):
-            if reach and shard.is_floating_point():
-                shard.lerp_(local.to(shard.device), reach)
-        # Wait for the scatter here, since model collectives have a short timeout.
-        setup.group.any(flag=False)
-        yield
-    finally:
-        setup.replica.reshard()
-        for shard, local in zip(shards, saved, strict=True):
-            shard.copy_(local)

@@ -1,4 +1,4 @@
-"""Pending syncs and their trace events."""
+"""Syncs that an island has sent and not yet applied, with their snapshots and their trace events."""
 
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -19,7 +19,8 @@ from torchtitan_diloco.store.events import Trace
 
 logger = logging.getLogger(__name__)
 
-# JOINED pending
+SENT_KEY = "sent"
+"""The snapshots' entry in a checkpoint's description, and the prefix of their tensors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,57 +88,10 @@ class PendingSync:
         return self.sent or self.overdue
 
 
-def trace_round(
-    trace: Trace,
-    method: str,
-    fragment: int,
-    state: FragmentState,
-    outcome: Outcome,
-    stall_s: float,
-    **more: float,
-) -> None:
-    """Record a slot's outcome. ``state`` is the fragment's state after the slot."""
-    committed = outcome.status == "committed"
-    trace.event(
-        "round",
-        round=outcome.slot,
-        fragment=fragment,
-        version=state.version,
-        method=method,
-        participants=list(outcome.participants),
-        weights=list(outcome.weights),
-        tokens=outcome.tokens,
-        bytes_sent=outcome.bytes_sent,
-        bytes_received=outcome.bytes_received,
-        exchange_s=outcome.exchange_s,
-        stall_s=stall_s,
-        committed=committed,
-        digest=state.digest,
-        total_tokens=state.tokens,
-        **(state.norms.metrics() if committed and state.norms else {}),
-        **({"empty": True} if outcome.empty else {}),
-        **({"rejected": outcome.rejected} if outcome.rejected else {}),
-        **more,
-    )
-    if committed and state.consensus is not None:
-        trace.event("consensus", round=outcome.slot, fragment=fragment, js=None, **state.consensus.metrics())
-    if outcome.empty:
-        logger.info("slot %d has nothing to merge: %s", outcome.slot, outcome.reason)
-    elif not committed:
-        logger.warning("slot %d %s: %s", outcome.slot, outcome.status, outcome.reason)
-
-
-# JOINED sent_snapshots
-# Keep each fragment as it was sent, so that ``semi_sync.apply = "rebase"`` can tell the later steps from the delta's.
-
-KEY = "sent"
-"""The snapshots' entry in a checkpoint's description, and the prefix of their tensors."""
-
-
 class SentSnapshots:
-    """Maintains ``PendingSync.sent``, of which each rank holds its own shards.
+    """Keeps each fragment as it was sent, so that ``semi_sync.apply = "rebase"`` can tell the later steps from the delta's.
 
-    All ranks make each call together, on their training threads.
+    Each rank holds its own shards in ``PendingSync.sent``. All ranks make each call together, on their training threads.
 
     Only a stop gathers snapshots for the checkpoint. A periodic checkpoint needs none for an open slot: after a crash, the
     fragment either is sent again with all of its progress, or restarts from the anchor that the slot has committed.
@@ -180,8 +134,6 @@ class SentSnapshots:
     def _forget_withdrawn(self, indices: Collection[int]) -> None:
         self.withdrawn = [flight for flight in self.withdrawn if flight.fragment not in indices]
 
-    # ---- checkpoints -------------------------------------------------------------------------------------------------
-
     def store(self, landed: Iterable[PendingSync]) -> None:
         """Gather the snapshots of the landed and the withdrawn syncs to the gateways, for ``state``."""
         for flight in (*landed, *self.withdrawn):
@@ -204,15 +156,15 @@ class SentSnapshots:
             if flight.sent and flight.stored is not None:
                 counts = flight.sent.steps, flight.sent.tokens
                 entries.append((flight.slot, flight.fragment, flight.version, *counts))
-                tensors[f"{KEY}.{flight.fragment}"] = flight.stored
-        description = {KEY: {"joins": joins, "slots": entries}} if entries else {}
+                tensors[f"{SENT_KEY}.{flight.fragment}"] = flight.stored
+        description = {SENT_KEY: {"joins": joins, "slots": entries}} if entries else {}
         return description, tensors
 
     def restore(
         self, own: Mapping[str, Any], tensors: Mapping[str, torch.Tensor], landed: Iterable[PendingSync]
     ) -> None:
         """Load the result of ``state``. The ranks get their shards in ``resume``. Raises ValueError."""
-        saved = own.get(KEY, {"joins": 0, "slots": ()})
+        saved = own.get(SENT_KEY, {"joins": 0, "slots": ()})
         by_slot = {flight.slot: flight for flight in landed}
         self._joins = saved["joins"]
         self.withdrawn = []
@@ -220,10 +172,10 @@ class SentSnapshots:
             flight = by_slot.get(slot) or PendingSync(slot, index, apply_at=0)
             flight.version = version
             flight.sent = OverdueSnapshot({}, steps, tokens)
-            flight.stored = tensors.get(f"{KEY}.{index}", torch.empty(0))
+            flight.stored = tensors.get(f"{SENT_KEY}.{index}", torch.empty(0))
             is_whole = flight.stored.numel() == self._fragments[index].numel
             if self._path.parameters.group.is_gateway and not is_whole:
-                raise ValueError(f"its tensor {KEY}.{index} is missing or has the wrong size")
+                raise ValueError(f"its tensor {SENT_KEY}.{index} is missing or has the wrong size")
             if not flight.landed:
                 self.withdraw(flight)
 
@@ -236,3 +188,43 @@ class SentSnapshots:
             if flight.sent and flight.stored is not None:
                 values = self._path.fetch(self._fragments[flight.fragment], flight.stored)
                 flight.sent = OverdueSnapshot(values, flight.sent.steps, flight.sent.tokens)
+
+
+def trace_round(
+    trace: Trace,
+    method: str,
+    fragment: int,
+    state: FragmentState,
+    outcome: Outcome,
+    stall_s: float,
+    **more: float,
+) -> None:
+    """Record a slot's outcome. ``state`` is the fragment's state after the slot."""
+    committed = outcome.status == "committed"
+    trace.event(
+        "round",
+        round=outcome.slot,
+        fragment=fragment,
+        version=state.version,
+        method=method,
+        participants=list(outcome.participants),
+        weights=list(outcome.weights),
+        tokens=outcome.tokens,
+        bytes_sent=outcome.bytes_sent,
+        bytes_received=outcome.bytes_received,
+        exchange_s=outcome.exchange_s,
+        stall_s=stall_s,
+        committed=committed,
+        digest=state.digest,
+        total_tokens=state.tokens,
+        **(state.norms.metrics() if committed and state.norms else {}),
+        **({"empty": True} if outcome.empty else {}),
+        **({"rejected": outcome.rejected} if outcome.rejected else {}),
+        **more,
+    )
+    if committed and state.consensus is not None:
+        trace.event("consensus", round=outcome.slot, fragment=fragment, js=None, **state.consensus.metrics())
+    if outcome.empty:
+        logger.info("slot %d has nothing to merge: %s", outcome.slot, outcome.reason)
+    elif not committed:
+        logger.warning("slot %d %s: %s", outcome.slot, outcome.status, outcome.reason)

@@ -1,4 +1,7 @@
-"""The life cycle of a pending sync on all ranks: prepare, wait, and then finalize, heal or withdraw."""
+"""Follow the run's slots on all ranks: keep pace with its steps, and carry each pending sync through its life cycle.
+
+A sync is prepared, awaited, and then finalized, healed or withdrawn.
+"""
 
 from collections import deque
 from dataclasses import replace
@@ -21,19 +24,18 @@ from torchtitan_diloco.semi_sync.streaming_gateway import StreamingGateway
 from torchtitan_diloco.util.durations import usual_s
 from torchtitan_diloco.util.runtime import time
 
-# JOINED pace
-# Work out where the run is while a slower island trains (``semi_sync.keep_pace``).
-#
-# All islands count the steps of the fastest. A slower one advances by its *stride* with each step, which is the ratio of the
-# two step times. That needs no common clock, and tolerates late reports. The island cannot drift ahead, because it waits
-# for the results that are due, nor behind, because it never stays below the step that the fastest has reported.
-
 TIMED_STEPS = 3
 """The step time is the median of this many, so that one slow step does not change it."""
 
 
 class PaceKeeper:
-    """Every rank's training thread has one. The gateway's times count, so all ranks take the same decisions.
+    """Works out where the run is while a slower island trains (``semi_sync.keep_pace``).
+
+    All islands count the steps of the fastest. A slower one advances by its *stride* with each step, which is the ratio of
+    the two step times. That needs no common clock, and tolerates late reports. The island cannot drift ahead, because it
+    waits for the results that are due, nor behind, because it never stays below the step that the fastest has reported.
+
+    Every rank's training thread has one. The gateway's times count, so all ranks take the same decisions.
 
     Attributes:
         stride: The run's steps per step of this island. It is 1 on the fastest, and while a step time is unknown.
@@ -100,9 +102,6 @@ class PaceKeeper:
         return ratio, fastest.step
 
 
-# JOINED streaming_loop
-
-
 class StreamingLoop:
     """Carries the syncs in ``LoopState.flights`` through their slots, while the island trains on.
 
@@ -129,8 +128,6 @@ class StreamingLoop:
         self.rebases = setup.config.keeps_overlap and setup.config.trains_during_slots
         self.withdrawn = False
 
-    # ---- following the run's steps -----------------------------------------------------------------------------------
-
     def keep_up(self, step: int) -> int:
         """Return the step to continue from. Skipped steps do not count towards the merge weight.
 
@@ -156,8 +153,6 @@ class StreamingLoop:
         if self.gateway:
             self.gateway.transport.progress(self._loop.clock.progress(step))
 
-    # ---- sending -----------------------------------------------------------------------------------------------------
-
     def may_send(self, slot: int) -> bool:
         """Return whether the slot's fragment has no pending sync and the island is not draining."""
         loop = self._loop
@@ -178,8 +173,6 @@ class StreamingLoop:
             loop.discard_progress("rejected")
             loop.data.discard(loop.outer)
         return verdict
-
-    # ---- waiting -----------------------------------------------------------------------------------------------------
 
     def is_due(self, flight: PendingSync, step: int) -> bool:
         """Return whether a result is due: at the latest when its fragment is sent again, even if H was amended."""
@@ -221,8 +214,6 @@ class StreamingLoop:
         loop = self._loop
         values = loop.parameters.stage(loop.fragments[index])
         return OverdueSnapshot(values, loop.counters.steps[index], loop.counters.tokens[index])
-
-    # ---- following an outcome ----------------------------------------------------------------------------------------
 
     def heal(self, flight: PendingSync, step: int) -> tuple[int, bool]:
         """Heal after a slot has found the island behind. Return the step to continue from, and whether the slot is open."""
@@ -303,8 +294,6 @@ class StreamingLoop:
 
     def _is_rejected(self, outcome: Outcome) -> bool:
         return outcome.status in ("committed", "failed") and self._loop.setup.island in outcome.rejected
-
-    # ---- stopping ----------------------------------------------------------------------------------------------------
 
     def withdraw(self, flight: PendingSync, step: int) -> Outcome:
         """Ask to withdraw an open slot, because the island stops after ``step``. Wait for the outcome:

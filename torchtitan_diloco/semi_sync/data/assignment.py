@@ -1,7 +1,7 @@
 """Track the island's data shards and write the ledger.
 
-Assignments change at committed slots, at the same inner step on all ranks; ``outer.samples.assignment`` computes them. All ranks
-make each call together. Only the gateway has the outer state and the ledger.
+Assignments change at committed slots, at the same inner step on all ranks; ``outer.samples.assignment`` computes them.
+All ranks make each call together. Only the gateway has the outer state and the ledger.
 """
 
 import logging
@@ -36,7 +36,7 @@ class Sharing(Enum):
 
 
 class DataMove(Enum):
-    """Which samples an island reads after a join or heal. ``entry_plan`` chooses, and ``DataAssignment.move`` acts."""
+    """Which samples an island reads after a join or heal. ``entry.plan`` chooses, and ``DataAssignment.move`` acts."""
 
     CONTINUE = auto()
     """The samples after its own positions. An island without positions starts its share at the committed ones."""

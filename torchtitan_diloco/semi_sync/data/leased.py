@@ -17,26 +17,38 @@ from torchtitan_diloco.semi_sync.data.lease_holder import LeaseHolder
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.tape import has_bounded_leases
 
-# JOINED lease_term
-# Choose the term of an island's leases, so that no text is repeated while other text is unread.
-#
-# A lease keeps its samples from the other islands until it expires, also while its island is queued or gone. They would
-# pass it and begin the next epoch. The term therefore shrinks with the time that is left of the epoch and of the budget.
-# Only the requests change, and every member computes the table from them.
+BARRIER_TERM = 4
+"""Sync intervals for which leases last if slots wait for all members. An island that misses one loses its progress anyway."""
+STALE_MARGIN = 2
+"""With a hub that schedules the slots, the sync intervals by which leases outlast ``max_staleness``."""
+RESERVE_DELTAS = 2.5
+"""Leases hold at least the samples of this many deltas, because an island learns of a grant up to two deltas later."""
+DUPLICATE = "the samples of island {} were leased to another"
 
 EPOCH_SHARE = 0.25
 """The part of the rest of an epoch for which a lease may last."""
-EPOCHS = 4
+BOUNDED_EPOCHS = 4
 """Later epochs of a source leave the term alone. Otherwise a tiny source would keep it short for the whole run."""
-WINDOW = 4
+PACE_WINDOW = 4
 """Sync intervals over which the run's pace is averaged."""
 _TOKENS = "/tokens"  # the key of the merged tokens among those of the sources, which have no slash
 
+SHARE_ALERT = "share"
+MIN_SHARE_READ = 0.5
+"""The part of a share that must be read before its pace is trusted."""
+CORPUS_LAG = 0.9
+"""The whole corpus has text to offer if it is read less than this many times as far as the share."""
+
 
 class LeaseTerm:
-    """Follows the run's pace from one header to the next. Terms and times are numbers of committed slots.
+    """Chooses the term of an island's leases, so that no text is repeated while other text is unread.
 
-    Only the gateway's training thread uses it.
+    A lease keeps its samples from the other islands until it expires, also while its island is queued or gone. They would
+    pass it and begin the next epoch. The term therefore shrinks with the time that is left of the epoch and of the budget.
+    Only the requests change, and every member computes the table from them.
+
+    The gateway's training thread follows the run's pace from one header to the next. Terms and times are numbers of
+    committed slots.
 
     Args:
         longest: The term far from any end.
@@ -84,7 +96,9 @@ class LeaseTerm:
             return count / turn if turn else 0.0
         slots = turn - self._turn
         unexpected = count - self._counts[name] - self.pace[name] * slots
-        return max(0.0, self.pace[name] + unexpected / max(1, slots, min(turn, WINDOW * self._fragments)))
+        return max(
+            0.0, self.pace[name] + unexpected / max(1, slots, min(turn, PACE_WINDOW * self._fragments))
+        )
 
     def choose(
         self,
@@ -102,7 +116,7 @@ class LeaseTerm:
         terms = [float(self._longest)]
         for source, pool in pools.items():
             epoch, left = pool.rest_of_epoch(masks[source])
-            if epoch < EPOCHS and expected[source]:
+            if epoch < BOUNDED_EPOCHS and expected[source]:
                 terms.append(EPOCH_SHARE * left / max(self.pace[source], expected[source]))
         budget = AgreedBudget.of(outer.amendments).tokens
         if budget and self.pace[_TOKENS]:
@@ -119,18 +133,10 @@ class LeaseTerm:
         self._cycles = list(state["cycles"])
 
 
-# JOINED share_watch
-# Raise an alert before an island has read all that its site stores of a corpus, while other text is unread.
-
-ALERT = "share"
-EARLIEST = 0.5
-"""The part of a share that must be read before its pace is trusted."""
-BEHIND = 0.9
-"""The whole corpus has text to offer if it is read less than this many times as far as the share."""
-
-
 class ShareWatch:
-    """Extrapolates the use of each divided source to the end of the run. Only the gateway's training thread uses it.
+    """Raises an alert before an island has read all that its site stores of a corpus, while other text is unread.
+
+    It extrapolates the use of each divided source to the end of the run. Only the gateway's training thread uses it.
 
     Attributes:
         begun: The run's progress at the island's first header, and the samples of each share that were read by then.
@@ -163,7 +169,7 @@ class ShareWatch:
             used = read / size
             at_end = used + (read - before) / size * (1 - progress) / (progress - since)
             overall = pool.count_consumed() / pool.layout.samples
-            if used >= EARLIEST and at_end > 1 and overall < BEHIND * min(used, 1):
+            if used >= MIN_SHARE_READ and at_end > 1 and overall < CORPUS_LAG * min(used, 1):
                 short[source] = (
                     f"{used:.0%} of its share of {self._paths[source]} is read, and at this pace it needs "
                     f"{at_end:.0%} of that share"
@@ -174,18 +180,7 @@ class ShareWatch:
                 "; it would repeat text while other text is unread, so give it a larger share "
                 "(docs/guides/data.md#give-a-site-more)"
             )
-            self._trace.alert(ALERT, "; ".join(short.values()) + remedy if short else "")
-
-
-# JOINED leased
-
-BARRIER_TERM = 4
-"""Sync intervals for which leases last if slots wait for all members. An island that misses one loses its progress anyway."""
-STALE_MARGIN = 2
-"""With a hub that schedules the slots, the sync intervals by which leases outlast ``max_staleness``."""
-RESERVE_DELTAS = 2.5
-"""Leases hold at least the samples of this many deltas, because an island learns of a grant up to two deltas later."""
-DUPLICATE = "the samples of island {} were leased to another"
+            self._trace.alert(SHARE_ALERT, "; ".join(short.values()) + remedy if short else "")
 
 
 class LeaseFeed(SampleFeed, Protocol):
@@ -216,13 +211,6 @@ class Demand:
         self._latest[fragment] = turn, estimate
         # Limit the growth, because the first delta after an outage includes all the steps made during the outage.
         return min(estimate, 2 * max(1, previous))
-
-
-def _progress(outer: OuterState) -> float:
-    """Return the finished part of the run, by its token budget or else by its slots."""
-    if budget := AgreedBudget.of(outer.amendments).tokens:
-        return outer.merged_tokens / budget
-    return outer.slot / outer.clock.amended(outer.amendments).slots if outer.clock else 0.0
 
 
 class LeasedData(DataAssignment):
@@ -266,8 +254,6 @@ class LeasedData(DataAssignment):
     @property
     def sharing(self) -> Sharing:
         return Sharing.LEASES
-
-    # ---- following the table -----------------------------------------------------------------------------------------
 
     def move(
         self, move: DataMove, outer: OuterState | None, present: Collection[int], *, has_open_slots: bool
@@ -348,8 +334,6 @@ class LeasedData(DataAssignment):
     def _spans(self) -> dict[str, tuple[int, int]]:
         return {name: (position, self._stops[name]) for name, position in self._walk.positions().items()}
 
-    # ---- between slots ---------------------------------------------------------------------------------------------
-
     def positions(self) -> dict[str, int]:
         """Return the positions of the leases with uncommitted samples."""
         return {
@@ -416,8 +400,6 @@ class LeasedData(DataAssignment):
         holder.set_term(term, {source: self._term.pace[source] * self._term.shortest for source in pools})
         return term
 
-    # ---- checkpoints -----------------------------------------------------------------------------------------------
-
     def state(self) -> dict[str, Any]:
         spans = list(self._spans().items())  # a list keeps the order of reading
         leases = {
@@ -446,3 +428,10 @@ class LeasedData(DataAssignment):
 
     def compare_founders(self, stored: int | None) -> None:
         """Leases do not depend on the number of islands."""
+
+
+def _progress(outer: OuterState) -> float:
+    """Return the finished part of the run, by its token budget or else by its slots."""
+    if budget := AgreedBudget.of(outer.amendments).tokens:
+        return outer.merged_tokens / budget
+    return outer.slot / outer.clock.amended(outer.amendments).slots if outer.clock else 0.0

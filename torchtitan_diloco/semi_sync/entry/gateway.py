@@ -80,7 +80,7 @@ class EntryGateway:
     def start_loading(
         self, reach: Callable[[int], Joined], step: int, sent: Mapping[int, PendingSync]
     ) -> Callable[[], Loaded | None]:
-        """Start ``reach(step)`` under ``forks.join_preserving_fork``, and return a function that polls it."""
+        """Start ``reach(step)`` under ``histories.join_preserving_fork``, and return a function that polls it."""
         return self.session.start_loading(reach, step, self._checkpoint, sent, self.restarts_all())
 
     def needs_rewarm(self) -> bool:

@@ -1,4 +1,4 @@
-"""Save and report a diverged history before the run's state replaces it. Gateway only.
+"""Replace an island's history: save and report one that has diverged, and load a requested rollback. Gateway only.
 
 A fork is stored when a join, a heal or a rollback is about to overwrite an outer state that has diverged from the new one
 (``outer.history.lineage.have_diverged``):
@@ -33,8 +33,6 @@ from torchtitan_diloco.store.rollbacks import Snapshot, damaged_request, newest_
 
 logger = logging.getLogger(__name__)
 
-# JOINED histories
-
 OVERTAKEN = "overtaken-"
 """Begins the name of a fork that comes from an overtaking. No other fork is ever pruned."""
 
@@ -57,7 +55,7 @@ def join_preserving_fork(
     assert outer is not None
     # The list lets ``before_replace`` release the old tensors before a download needs their memory.
     held = [state()] if any(fragment.version for fragment in outer.states) else []
-    saved: list[Any] = []
+    saved: list[Mapping[str, Any]] = []
 
     def before_replace(description: Mapping[str, Any]) -> None:
         held.clear()
@@ -126,7 +124,7 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
 
 def _newest_checkpoint(folder: Path) -> Path | None:
     """Find the newest complete checkpoint anywhere below the island's folder."""
-    places = {seal.parent.parent for seal in folder.rglob(f"{ANY_STEP}/{StepPaths.commit_marker}")}
+    places = {file.parent.parent for file in folder.rglob(f"{ANY_STEP}/{StepPaths.commit_marker}")}
     numbers = {
         path: marker.number
         for place in places
@@ -146,12 +144,10 @@ def _link(source: str, target: str) -> None:
         shutil.copy2(source, target)
 
 
-# JOINED rollback
-# Load a rollback that ``torchtitan-diloco rollback`` has requested in the island's run folder. Gateway only.
-
-
 class RollbackRequests:
-    """The requests beside ``island_folder``, which is None if the island has no folder. Methods raise UserError.
+    """Loads the rollbacks that ``torchtitan-diloco rollback`` has requested in the island's run folder.
+
+    ``island_folder`` is None if the island has no folder. Methods raise UserError.
 
     A request is pending until the outer state has its generation, so it applies once however often the island restarts.
     ``load`` runs in the thread of a join. This class changes only the outer state; ``Entry._roll_back`` resets the rest.
@@ -183,12 +179,14 @@ class RollbackRequests:
         if (request := self._pending(state)) is None:
             return False
         storage = state.storage
-        storage.before_replace(request.outer)  # stores the discarded state; see ``forks``
-        # Make room first, so that the gateway does not hold two outer states in memory.
+        storage.before_replace(request.outer)  # stores the discarded state; see ``save_fork``
+        # Free memory first, so that the gateway does not hold two outer states in memory.
         for fragment in state.states:
             storage.offload(fragment)
         try:
-            saved = OuterParts().read(request.path, allocate=lambda name: storage.new_values(_fragment(name)))
+            saved = OuterParts().read(
+                request.path, allocate=lambda name: storage.new_values(_fragment_index(name))
+            )
             state.restore(request.outer, saved[1] if saved else {})
         except (UserError, ValueError) as error:
             why = error.problem if isinstance(error, Damaged) else Finding.of(error).message
@@ -196,5 +194,5 @@ class RollbackRequests:
         return True
 
 
-def _fragment(tensor_name: str) -> int:
+def _fragment_index(tensor_name: str) -> int:
     return int(tensor_name.rpartition(".")[2])

@@ -1,6 +1,6 @@
 """Decide what becomes of an island's weights, deltas in flight and data when it joins, resumes or heals.
 
-``plan_entry`` is a pure function, and all ranks call it with the same facts. ``entry.Entry`` carries the plan out.
+``plan_entry`` is a pure function, and all ranks call it with the same facts. ``ranks.Entry`` carries the plan out.
 """
 
 import math
@@ -18,9 +18,6 @@ from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.assignment import DataMove, Sharing
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.util.runtime import time
-
-# JOINED healing
-# Work out what a join or heal has changed, and at which step the island continues.
 
 LAG_S = 5.0
 """Longest delay that repeated steps may cause other islands; a dead island costs the same."""
@@ -108,39 +105,6 @@ def find_change(
     )
 
 
-class CatchUp:
-    """Lets an island that joined while the others were training skip to their step.
-
-    A healed island always skips: its first step is slow, and the lag would otherwise delay every slot. An island whose
-    checkpoint is current repeats its lost steps, unless that delays the others by more than ``LAG_S``.
-
-    Every rank's training thread has one. They all ask for the decision after the same step, and the gateway's time counts.
-    """
-
-    def __init__(self, late: bool = False, healed: bool = False) -> None:
-        self.late = late
-        # An infinite step time makes a healed island skip after its first step.
-        self.stepped = -math.inf if healed else None
-        """Monotonic time of the last step."""
-
-    def step_time(self) -> float | None:
-        """Call after each step. Returns its duration once, when the island has to decide whether to skip."""
-        if not self.late:
-            return None
-        before = self.stepped
-        self.stepped = time.monotonic()
-        self.late = before is None  # the step time is known after the second step
-        return None if before is None else self.stepped - before
-
-    @staticmethod
-    def target(step: int, others: int, step_s: float) -> int:
-        """Return the step of the ``others`` if they would wait too long for this island, and otherwise ``step``."""
-        return others if others > step and (others - step) * step_s > LAG_S else step
-
-
-# JOINED plan
-
-
 class Situation(Enum):
     """How the island's history relates to the run's."""
 
@@ -153,7 +117,7 @@ class Situation(Enum):
     REPLACED = auto()
     """The run is ahead, and every fragment restarts from the run's anchor."""
     FORKED = auto()
-    """The histories conflict, or are too far apart to compare. The run's wins, and ``forks`` may store the island's."""
+    """The histories conflict, or are too far apart to compare. The run's wins, and ``histories`` may store the island's."""
     ROLLED_BACK = auto()
     """The run has a rollback that the island has yet to follow."""
     FINISHED = auto()
@@ -323,3 +287,33 @@ def _rewind(island: IslandFacts, rollbacks: tuple[Rollback, ...]) -> Rewind:
     target = min(rollback.step for rollback in missed)
     kept_step = min(island.step, island.clock.own_step(target))
     return Rewind(missed=missed, target=target, kept_step=kept_step, discards_steps=kept_step < island.step)
+
+
+class CatchUp:
+    """Lets an island that joined while the others were training skip to their step.
+
+    A healed island always skips: its first step is slow, and the lag would otherwise delay every slot. An island whose
+    checkpoint is current repeats its lost steps, unless that delays the others by more than ``LAG_S``.
+
+    Every rank's training thread has one. They all ask for the decision after the same step, and the gateway's time counts.
+    """
+
+    def __init__(self, late: bool = False, healed: bool = False) -> None:
+        self.late = late
+        # An infinite step time makes a healed island skip after its first step.
+        self.stepped = -math.inf if healed else None
+        """Monotonic time of the last step."""
+
+    def step_time(self) -> float | None:
+        """Call after each step. Returns its duration once, when the island has to decide whether to skip."""
+        if not self.late:
+            return None
+        before = self.stepped
+        self.stepped = time.monotonic()
+        self.late = before is None  # the step time is known after the second step
+        return None if before is None else self.stepped - before
+
+    @staticmethod
+    def target(step: int, others: int, step_s: float) -> int:
+        """Return the step of the ``others`` if they would wait too long for this island, and otherwise ``step``."""
+        return others if others > step and (others - step) * step_s > LAG_S else step

@@ -2,8 +2,8 @@
 
 Every entry has three stages, which ``Entry.load`` shows:
 
-1. The gateway reaches the run and takes its outer state (``entry_gateway``). A conflicting state is stored first (``forks``).
-2. ``entry_plan.plan_entry`` names the situation, and decides on the weights, the deltas in flight and the data.
+1. The gateway reaches the run and takes its outer state (``gateway``). A conflicting state is stored first (``histories``).
+2. ``plan.plan_entry`` names the situation, and decides on the weights, the deltas in flight and the data.
 3. All ranks carry that plan out.
 
 A running decoupled island that falls behind does not enter again; ``methods.decoupled.entry`` says what it does instead.

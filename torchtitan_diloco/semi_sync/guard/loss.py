@@ -22,58 +22,6 @@ from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 
-# JOINED rate_trial
-# Notice a learning rate far above any that the island has had, which the loss guard then tests at every send.
-#
-# At a ruinous rate, an island's weights can have a lower loss than young anchors, but only at that very point. The outer
-# step goes past it, and ruins the anchors. During a trial, the guard therefore also evaluates the weights beyond the delta.
-
-RATE_JUMP = 16.0
-"""The factor by which a learning rate must rise at once to be doubted."""
-REACH = 2.0
-"""The multiple of the delta at which a trial evaluates the weights. Outer steps with momentum add up to about this."""
-INTERVALS = MIN_HISTORY + 1
-"""The sync intervals that a new rate must pass in a row."""
-
-
-@dataclass(slots=True)
-class RateTrial:
-    """The island's highest trusted learning rate, and the trial of a much higher one.
-
-    Attributes:
-        peak: That rate, or 0 if it is unknown.
-        step: The latest step that was recorded.
-        steps_left: The steps that must still pass; 0 outside a trial.
-    """
-
-    peak: float = 0.0
-    step: int = 0
-    steps_left: int = 0
-
-    def add(self, step: int, rate: float, interval: int) -> None:
-        """Record the learning rate of a step."""
-        # The run's warm-up has gone on during any steps that the island has skipped.
-        warm_up = max(1.0, (step - 1) / max(1, self.step))
-        self.step = step
-        if self.steps_left:
-            self.steps_left -= 1
-        elif 0 < RATE_JUMP * warm_up * self.peak < rate:
-            self.steps_left = INTERVALS * interval
-        if not self.steps_left:
-            self.peak = max(self.peak, rate)
-
-    def doubts(self, rate: float) -> bool:
-        """Return whether progress at this rate needs the test. A rate that the user has corrected does not."""
-        return self.steps_left > 0 and rate > 2 * self.peak
-
-    def repeat(self, interval: int, probation: int) -> None:
-        """Begin a trial again after a rejection, and after the steps of its ``probation``."""
-        if self.steps_left:
-            self.steps_left = probation + INTERVALS * interval
-
-
-# JOINED loss
-
 COMPARED_STEPS = 2
 """The latest steps whose batches a comparison evaluates."""
 WAIT_STEPS = 32
@@ -98,6 +46,13 @@ A change to much harder data looks the same, but fails only one probation, becau
 """
 PROOF_SHARE = 0.25
 """The share of ``loss_rise`` that an island must stay within to show that its larger deltas are useful."""
+
+RATE_JUMP = 16.0
+"""The factor by which a learning rate must rise at once to start a ``RateTrial``."""
+TRIAL_REACH = 2.0
+"""The multiple of the delta at which a trial evaluates the weights. Outer steps with momentum add up to about this."""
+TRIAL_INTERVALS = MIN_HISTORY + 1
+"""The sync intervals that a new rate must pass in a row."""
 
 
 class Stage(StrEnum):
@@ -209,6 +164,45 @@ class LossLevel:
     def has_recovered(self) -> bool:
         """Return whether the latest losses are back at the usual one."""
         return self._has_new_loss and fmean(list(self._recent)[-COMPARED_STEPS:]) <= self._level
+
+
+@dataclass(slots=True)
+class RateTrial:
+    """The island's highest trusted learning rate, and the trial of a much higher one, which is tested at every send.
+
+    At a ruinous rate, an island's weights can have a lower loss than young anchors, but only at that very point. The outer
+    step goes past it, and ruins the anchors. During a trial, the guard therefore also evaluates the weights beyond the delta.
+
+    Attributes:
+        peak: That rate, or 0 if it is unknown.
+        step: The latest step that was recorded.
+        steps_left: The steps that must still pass; 0 outside a trial.
+    """
+
+    peak: float = 0.0
+    step: int = 0
+    steps_left: int = 0
+
+    def add(self, step: int, rate: float, interval: int) -> None:
+        """Record the learning rate of a step."""
+        # The run's warm-up has gone on during any steps that the island has skipped.
+        warm_up = max(1.0, (step - 1) / max(1, self.step))
+        self.step = step
+        if self.steps_left:
+            self.steps_left -= 1
+        elif 0 < RATE_JUMP * warm_up * self.peak < rate:
+            self.steps_left = TRIAL_INTERVALS * interval
+        if not self.steps_left:
+            self.peak = max(self.peak, rate)
+
+    def doubts(self, rate: float) -> bool:
+        """Return whether progress at this rate needs the test. A rate that the user has corrected does not."""
+        return self.steps_left > 0 and rate > 2 * self.peak
+
+    def repeat(self, interval: int, probation: int) -> None:
+        """Begin a trial again after a rejection, and after the steps of its ``probation``."""
+        if self.steps_left:
+            self.steps_left = probation + TRIAL_INTERVALS * interval
 
 
 class LossGuard:
@@ -420,10 +414,10 @@ class LossGuard:
         """During a ``RateTrial``, return the rise of the loss beyond the delta, or 0 if it is harmless."""
         if not self._trial.doubts(self._rates[-1]) or self._setup.config.traits.plain_average:
             return 0.0
-        beyond = self._setup.group.broadcast(self._losses.along_delta(self._compared, REACH))
+        beyond = self._setup.group.broadcast(self._losses.along_delta(self._compared, TRIAL_REACH))
         overshoot = fmean(beyond) - anchors
         # A rise that the guard allows grows with the square of the distance.
-        allowed = REACH**2 * max(0.0, rise) + RELAPSE * self._margin
+        allowed = TRIAL_REACH**2 * max(0.0, rise) + RELAPSE * self._margin
         return overshoot if allowed < overshoot < math.inf else 0.0  # a buffer may have left its valid range
 
     def _add_evidence(self, rise: float, stage: Stage) -> None:

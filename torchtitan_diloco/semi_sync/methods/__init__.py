@@ -1,1 +1,1 @@
-"""Semi-synchronous algorithms, one per module."""
+"""The semi-synchronous algorithms."""

@@ -1,4 +1,4 @@
-"""DiLoCo (arXiv 2311.08105, Algorithm 1) and Streaming DiLoCo (arXiv 2501.18512).
+"""DiLoCo (arXiv 2311.08105, Algorithm 1), Streaming DiLoCo (arXiv 2501.18512), and Local SGD as their special case.
 
 Fault tolerance lives in ``streaming_loop`` (outages, failed slots and stops) and ``entry`` (joins, heals and rollbacks).
 """
@@ -18,8 +18,6 @@ from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.streaming_loop import PaceKeeper, StreamingLoop
 from torchtitan_diloco.util.runtime import time
-
-# JOINED diloco
 
 
 @register_semi_sync("diloco")
@@ -158,14 +156,11 @@ class DiLoCo(OuterLoop):
             if self.run_entry.situation is Situation.ROLLED_BACK:  # the slot belongs to the discarded history
                 return step
             if must_resend:
-                self.syncs.check_loss(
-                    step, flight.slot
-                )  # the weights may have trained on since the first send
+                # The weights may have trained on since the first send.
+                self.syncs.check_loss(step, flight.slot)
                 self.send(flight.slot)
         self.syncs.finalize(flight, outcome, began)
         return step
-
-    # ---- slots that do not wait for the island's steps ---------------------------------------------------------------
 
     def _make_room_for_step(self, pace: PaceKeeper, step: int) -> int:
         """Send the slots that faster islands will reach during this island's next step. Return the step to continue from.
@@ -204,8 +199,6 @@ class DiLoCo(OuterLoop):
             self.syncs.report_progress(step)
         return step
 
-    # ---- stopping ----------------------------------------------------------------------------------------------------
-
     def pause(self) -> None:
         """Resolve the deltas in flight at the walltime or on a signal. See ``StreamingLoop.withdraw`` for the outcomes."""
         loop = self.loop
@@ -229,13 +222,12 @@ class DiLoCo(OuterLoop):
         loop.count_lost("overwrite", [flight.fragment for flight in loop.flights])
 
 
-# JOINED local_sgd
-# Local SGD: DiLoCo with outer lr 1 and no momentum, so that the anchor is the mean of the parameters.
-
-
 @register_semi_sync("local_sgd")
 class LocalSGD(DiLoCo):
-    """The anchor becomes the weighted mean of the islands' parameters (``semi_sync.outer`` is not used)."""
+    """DiLoCo with outer lr 1 and no momentum (``semi_sync.outer`` is not used).
+
+    The anchor becomes the weighted mean of the islands' parameters.
+    """
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, OuterSGD(lr=1.0))

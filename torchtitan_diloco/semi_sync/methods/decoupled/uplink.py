@@ -1,4 +1,4 @@
-"""Watch a decoupled island's uploads: estimate their duration, and raise alerts if they are slow or stale."""
+"""Follow how late a decoupled island's uploads arrive, for its alerts and for the timing of its optimizer's moments."""
 
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping
@@ -6,8 +6,6 @@ from collections.abc import Collection, Mapping
 from torchtitan_diloco.outer.slots import MomentSchedule
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.util.runtime import time
-
-# JOINED uplink
 
 # An upload is slow if it exceeds both.
 SLOW_INTERVALS = 2
@@ -20,10 +18,14 @@ STALE_S = 600.0
 SMOOTHING = 0.1
 REMEDY = "check the link, raise semi_sync.sync_every or choose a smaller semi_sync.codec.wire"
 SPOOL_REMEDY = "over a spool, first shorten the mirror's period (every_s in [[hub.mirrors]])"
+FORECAST_HISTORY = 2  # deltas per fragment, so that a single late one does not shift the forecast
 
 
 class Uplink:
-    """Sampled once per inner step, in the gateway's training thread. ``address`` names the hub or the spool."""
+    """Estimates the duration of the uploads, and raises alerts if they are slow or stale.
+
+    It is sampled once per inner step, in the gateway's training thread. ``address`` names the hub or the spool.
+    """
 
     def __init__(self, trace: Trace, address: str) -> None:
         self._trace = trace
@@ -98,15 +100,10 @@ class Uplink:
             self._trace.alert("link", message)
 
 
-# JOINED moment_forecast
-# Decide which of a decoupled island's deltas carry its optimizer's moments.
-
-HISTORY = 2  # so that a single late delta does not shift the forecast
-
-
 class MomentForecast:
-    """The hub averages moments in every n-th merge of a fragment. An island sends them with the delta for that merge.
+    """Decides which of the island's deltas carry its optimizer's moments.
 
+    The hub averages moments in every n-th merge of a fragment. An island sends them with the delta for that merge.
     Over a spool or a slow link that is not the next merge, so the island expects to miss as many as it did lately.
     Used in the gateway's training thread.
     """
@@ -115,7 +112,7 @@ class MomentForecast:
         self._schedule = MomentSchedule(periods)
         # By fragment, the version that its last delta creates if it misses no merge.
         self._on_time: dict[int, int] = {}
-        self._missed: dict[int, deque[int]] = defaultdict(lambda: deque(maxlen=HISTORY))
+        self._missed: dict[int, deque[int]] = defaultdict(lambda: deque(maxlen=FORECAST_HISTORY))
 
     def due(self, index: int, version: int) -> tuple[str, ...]:
         """Return the moments to send with a fragment whose newest known version is ``version``."""

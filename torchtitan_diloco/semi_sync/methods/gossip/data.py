@@ -1,10 +1,9 @@
-"""Fixed data shards, and a ledger that records this island's rounds only."""
+"""A gossip island's part of the data: its fixed shards, a ledger of its own rounds, and the count of its merged tokens."""
 
 import hashlib
 import json
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from torchtitan_diloco.data.auditing.history import committed_ends
 from torchtitan_diloco.data.auditing.ledger import ranges, read_ledger
@@ -15,7 +14,12 @@ from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 from torchtitan_diloco.store.folder import IslandPaths
 
-# JOINED data
+Contents = dict[str, int]
+"""Tokens by stretch, which is one island's training from a join or a heal to the next.
+
+There is no global model, so each anchor carries this vector clock of the tokens that it contains. A mix takes the maximum
+of the clocks, so an island that adopts a peer's anchor can tell how much of its own work has reached that peer.
+"""
 
 
 class FixedShards:
@@ -108,20 +112,6 @@ class FixedShards:
         return lineage, positions
 
 
-def _hash(value: Any) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
-
-
-# JOINED tokens
-# The token account of a gossip island.
-#
-# There is no global model, so each anchor carries a vector clock of the tokens that it contains. A mix takes
-# the maximum of the clocks, so an island that adopts a peer's anchor can tell how much of its own work has reached that peer.
-
-Contents = dict[str, int]
-"""Tokens by stretch, which is one island's training from a join or a heal to the next."""
-
-
 def stretch_name(island: int, incarnation: str, heals: int) -> str:
     return f"{island}/{incarnation}/{heals}"
 
@@ -142,3 +132,7 @@ def count_merged(account: TokenAccount, island: int, contents: Contents, cause: 
     if cause is not None:
         account.retain(0, 0, cause)
         account.publish()
+
+
+def _hash(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()

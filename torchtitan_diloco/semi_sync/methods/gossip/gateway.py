@@ -1,4 +1,4 @@
-"""Joining and finishing a gossip run, on the gateway. The calls block, and raise Resumable once the mailbox stops."""
+"""The gateway's side of a gossip run: joining, healing and finishing, and the calls through which all ranks wait for them."""
 
 import logging
 import math
@@ -23,12 +23,13 @@ from torchtitan_diloco.util.runtime import in_background, time
 
 logger = logging.getLogger(__name__)
 
-# JOINED gateway
+T = TypeVar("T")
 
 POLL_S = 0.02
 RETRY_S = 0.5
 CHECK_S = 4.0  # between checks of why the run cannot start
 LINGER_S = 60.0  # how long the final average waits for an island that has just failed
+DECISION_POLL_S = 0.5  # how long the gateway waits for a result before it answers the other ranks
 
 
 class GossipMembership:
@@ -36,6 +37,7 @@ class GossipMembership:
 
     The calls that block run in a background thread of rank 0, while training waits in ``Gateway.run``. So they may
     replace ``state``. The island is "joining" while it does, and no peer takes the state of a joining island.
+    The calls raise Resumable once the mailbox stops.
 
     Args:
         final_round: The round of the final average.
@@ -245,18 +247,6 @@ class GossipMembership:
         return True
 
 
-def _precedence(status: Status) -> tuple[int, bool, int]:
-    return round_of(status), status.trained, -status.island
-
-
-# JOINED gossip_gateway
-# The link between an island's ranks and the gateway's network threads.
-
-T = TypeVar("T")
-
-DECISION_POLL_S = 0.5
-
-
 class Gateway:
     """Runs network calls in a background thread of rank 0, while the training threads of all ranks wait together.
 
@@ -327,3 +317,7 @@ class Gateway:
     def _stop(self) -> None:
         if self.connected:
             self.mailbox.stopped.set()
+
+
+def _precedence(status: Status) -> tuple[int, bool, int]:
+    return round_of(status), status.trained, -status.island

@@ -1,4 +1,4 @@
-"""The outer state of one island. Unlike DiLoCo's, it differs between islands."""
+"""The outer state of a gossip island, and the numbering of its turns. Unlike DiLoCo's, the state differs between islands."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -14,12 +14,24 @@ from torchtitan_diloco.outer.optim.base import ROUNDING
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.util.runtime import threading
 
-# JOINED state
+FORMAT = 1  # of a snapshot
 
-FORMAT = 1
+# Every island passes through the stages of a round in this order. Each stage is one exchange, with a turn of its own.
+MIX1, PROBE, MIX2, RANKING = range(4)  # ranking takes one stage per block
+STAGES = 10_000
 
 Blocks = dict[str, torch.Tensor]
 """Flat float32 tensors by block name."""
+Values = dict[str, torch.Tensor]
+"""Flat float32 tensors by the name of the buffer."""
+
+
+def turn_of(round_: int, stage: int = MIX1) -> int:
+    return round_ * STAGES + stage
+
+
+def round_of(status: Status) -> int:
+    return status.turn // STAGES
 
 
 class Mix2Plan(NamedTuple):
@@ -43,7 +55,7 @@ class GossipState:
         origin: With a codec, the result of the last global Mix1, against which the next one is encoded.
         counts: Inner steps and tokens of this round, which weight the delta.
         anchor_counts: Those of the previous round, which weight the anchor.
-        contents: The tokens in the anchor; see ``gossip.tokens``. Replaced, never modified.
+        contents: The tokens in the anchor; see ``gossip.data.Contents``. Replaced, never modified.
     """
 
     blocks: dict[str, Fragment]
@@ -110,33 +122,12 @@ class GossipState:
         return [("anchor", self.anchor), ("momentum", self.momentum), ("origin", self.origin)]
 
 
-# JOINED turns
-# Numbering of the exchanges. Every island passes through the stages of a round in this order.
-
-MIX1, PROBE, MIX2, RANKING = range(4)  # ranking takes one stage per block
-STAGES = 10_000
-
-
-def turn_of(round_: int, stage: int = MIX1) -> int:
-    return round_ * STAGES + stage
-
-
-def round_of(status: Status) -> int:
-    return status.turn // STAGES
-
-
-# JOINED buffers
-# Averaged buffers without a shared anchor (see ``outer.buffers``).
-#
-# They keep their places in the blocks, where their deltas and their momentum are zero. Each round replaces them with a
-# weighted mean of values that islands had, which travel in float32.
-
-Values = dict[str, torch.Tensor]
-"""Flat float32 tensors by the name of the buffer."""
-
-
 class AveragedBuffers:
-    """Reads and writes the averaged buffers in the gateway's blocks."""
+    """Reads and writes the averaged buffers (see ``outer.buffers``) in the gateway's blocks, without a shared anchor.
+
+    They keep their places in the blocks, where their deltas and their momentum are zero. Each round replaces them with a
+    weighted mean of values that islands had, which travel in float32.
+    """
 
     def __init__(self, blocks: Mapping[str, Fragment]) -> None:
         self._places = {

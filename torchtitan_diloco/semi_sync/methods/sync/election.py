@@ -1,6 +1,7 @@
-"""Elect the island that holds the run's state, and find the islands that must heal or are incompatible.
+"""Elect the island that holds the state of a ``sync`` run, and find the islands that must heal or are incompatible.
 
-The election is a pure function of records that all islands share, so they reach the same result.
+The islands of a new group first exchange greetings, which tell their releases. Only islands of one protocol then exchange
+records. The election is a pure function of those records, so all islands reach the same result. This module does no I/O.
 """
 
 import hashlib
@@ -20,15 +21,14 @@ from torchtitan_diloco.outer.history.lineage import begins_with_others
 from torchtitan_diloco.outer.spec import RunDefaults, describe_differences
 from torchtitan_diloco.util.schema import convert
 
-# JOINED progress
-# Progress, lineage and current-slot counters of the ``sync`` method. No I/O.
-
-FORMAT = 1
+FORMAT = 1  # of a ``ProgressState`` in JSON
+RELEASE_KEY = "torchtitan-diloco"
+"""Every release finds the others' protocol and version under this key of the greeting's settings."""
 
 
 @dataclass(slots=True)
 class ProgressState:
-    """Progress state, identical on islands that ran the same steps on the same parameters.
+    """Progress, lineage and slot counters, identical on islands that ran the same steps on the same parameters.
 
     Every rank has an equal copy, which only its training thread changes.
 
@@ -117,9 +117,6 @@ class ProgressState:
         return state
 
 
-# JOINED election
-
-
 @dataclass(frozen=True, slots=True)
 class Record:
     """An island's self-description when a group forms.
@@ -179,6 +176,37 @@ class Election:
     complete: bool = True
 
 
+def greeting(record: Record, *, is_training: bool) -> bytes:
+    """Return the island's greeting. A release without a protocol number takes it for a record.
+
+    That release exits if it finds a setting that differs, which only an island that ``is_training`` may bring about.
+    Any other adds a field, which makes that release print the field's name and try again.
+    """
+    advice = f"upgrade the islands of 0.9.0 or older to {__version__}"
+    message = record.to_json()
+    del message["defaults"]
+    release = {"protocol": PROTOCOL, "version": __version__, "advice": advice}
+    message["settings"] = {**record.settings, RELEASE_KEY: release}
+    if not is_training:
+        message[advice] = True
+    return json.dumps(message).encode()
+
+
+def mismatch_in(greetings: Iterable[bytes], island: int) -> OtherRelease | None:
+    """Return the error for ``island`` if another has a different protocol. Raises ValueError or KeyError.
+
+    A quorum cannot leave an island out, so one of another release holds up the others until it goes.
+    """
+    for message in map(json.loads, greetings):
+        release = message["settings"].get(RELEASE_KEY, {"protocol": UNNUMBERED, "version": ""})
+        if release["protocol"] != PROTOCOL:
+            there = f"island {message['island']}"
+            return other_release(
+                release["protocol"], release["version"], here=f"island {island}", there=there
+            )
+    return None
+
+
 def elect(records: Sequence[Record], num_islands: int) -> Election:
     """Run the election on the records of all islands, in group order."""
     source = max(range(len(records)), key=lambda i: records[i].rank())
@@ -222,40 +250,3 @@ def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str
         return None
     shown = describe_differences(values)
     return f"island {record.island} and island {reference.island} must agree on {shown}"
-
-
-# JOINED greeting
-# The first message of a new group, which tells the islands' releases. Only islands of one protocol exchange records.
-#
-# A quorum cannot leave an island out, so one of another release holds up the others until it goes.
-
-RELEASE = "torchtitan-diloco"
-"""Every release finds the others' protocol and version under this key of the greeting's settings."""
-
-
-def greeting(record: Record, *, is_training: bool) -> bytes:
-    """Return the island's greeting. A release without a protocol number takes it for a record.
-
-    That release exits if it finds a setting that differs, which only an island that ``is_training`` may bring about.
-    Any other adds a field, which makes that release print the field's name and try again.
-    """
-    advice = f"upgrade the islands of 0.9.0 or older to {__version__}"
-    message = record.to_json()
-    del message["defaults"]
-    release = {"protocol": PROTOCOL, "version": __version__, "advice": advice}
-    message["settings"] = {**record.settings, RELEASE: release}
-    if not is_training:
-        message[advice] = True
-    return json.dumps(message).encode()
-
-
-def mismatch_in(greetings: Iterable[bytes], island: int) -> OtherRelease | None:
-    """Return the error for ``island`` if another has a different protocol. Raises ValueError or KeyError."""
-    for message in map(json.loads, greetings):
-        release = message["settings"].get(RELEASE, {"protocol": UNNUMBERED, "version": ""})
-        if release["protocol"] != PROTOCOL:
-            there = f"island {message['island']}"
-            return other_release(
-                release["protocol"], release["version"], here=f"island {island}", there=there
-            )
-    return None

@@ -1,4 +1,4 @@
-"""Membership and healing for the ``sync`` method.
+"""Connection, membership and healing for the ``sync`` method.
 
 Joining islands load parameters, optimizer state and progress from the most advanced island. The state is broadcast rank by
 rank over the gradient connections: layouts match and all islands wait for the joiner anyway, so nothing has to be served,
@@ -9,16 +9,18 @@ import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import OtherDefaults, OtherRelease, Resumable, Unanswered, UserError, WrongToken
 from torchtitan_diloco.exchange.collectives import Lockstep, first_line
+from torchtitan_diloco.exchange.gloo.membership import require_no_other_token
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.net.tcp_store import serve_store
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.gateway_calls import REPORT_S, report
@@ -31,12 +33,14 @@ from torchtitan_diloco.semi_sync.methods.sync.election import (
     greeting,
     mismatch_in,
 )
+from torchtitan_diloco.util.network import advertised, bind, route_to
 from torchtitan_diloco.util.runtime import time
 from torchtitan_diloco.util.versions import import_failure, interface_problem
 
-logger = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from torchft.process_group import ProcessGroupNCCL
 
-# JOINED quorum
+logger = logging.getLogger(__name__)
 
 PAUSE_S = 0.2
 LINGER_S = 60.0  # how long a finished island waits for a lost island to return
@@ -151,8 +155,6 @@ class Quorum:
         why = f"step {self._account.step + 1}; islands present: {present}"
         if self._group.is_gateway:
             report(self._setup.trace, Waiting(awaited, since, why))
-
-    # ---- meeting ---------------------------------------------------------------------------------------------------
 
     def _rendezvous(self) -> str | None:
         """Bring the group's islands to the same state. Return None on success, else a description of what is awaited."""
@@ -291,28 +293,19 @@ class Quorum:
         )
 
 
-# JOINED connect
-# Connect each rank to the other islands, for methods that act within inner steps.
-
-
 def open_lockstep(
     island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, group: IslandGroup
 ) -> Lockstep:
-    """Open this rank's connection. Collective; a UserError is raised on every rank."""
+    """Connect this rank to the other islands, for use within inner steps. Collective; a UserError is raised on every rank."""
     try:
         from torchft.process_group import ProcessGroup
 
         from torchtitan_diloco.exchange.gloo.ft_manager import ManagedLockstep
     except ImportError as error:
         raise import_failure('semi_sync.method = "sync"', error) from error
-    if problem := interface_problem(
-        vars(ProcessGroup)
-    ):  # not ``dir``, because PyTorch's group has some of those names
+    # Not ``dir``, because PyTorch's group has some of those names.
+    if problem := interface_problem(vars(ProcessGroup)):
         raise UserError(problem)
-    from torchtitan_diloco.exchange.gloo.membership import require_no_other_token
-    from torchtitan_diloco.net.tcp_store import serve_store
-    from torchtitan_diloco.util.network import advertised, bind, route_to
-
     device_group = _nccl_group(transport.exchange_timeout_s) if transport.all_reduce == "nccl" else None
 
     def own_address(host: str) -> str:
@@ -368,7 +361,7 @@ def open_lockstep(
     return mine or link(*where)
 
 
-def _nccl_group(timeout_s: float) -> Any:
+def _nccl_group(timeout_s: float) -> "ProcessGroupNCCL":
     from torchft.process_group import ProcessGroupNCCL
 
     if not torch.accelerator.is_available():
