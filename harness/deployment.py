@@ -144,7 +144,7 @@ class VirtualDeployment:
             (final() if final else path).write_bytes(data)
 
         stack.enter_context(self.clock.installed())
-        for name in ("hub.spool", "hub.rollbacks"):
+        for name in ("hub.spool", "hub.operator_routes"):
             patch(name, asyncio=SimpleNamespace(to_thread=at_once, Lock=mock.Mock))
         for name, pauses in PAUSES.items():
             module = importlib.import_module(f"torchtitan_diloco.{name}")

@@ -56,7 +56,7 @@ def status(run, *options):
         ("lighthouse-quorum", "exchange.gloo.membership.Membership._see", ()),
         ("hub-slot", "exchange.hub_client.slots.SlotExchange._exchange", HUB),
         ("hub-beat", "exchange.hub_client.session.Session._send_heartbeats", HUB),
-        ("gossip-send", "exchange.gossip.channel.Channel._put", GOSSIP),
+        ("gossip-send", "exchange.gossip.session.Channel._put", GOSSIP),
     ],
 )
 def test_an_island_ends_with_a_thread_that_it_needs(tmp_path, corpus, thread, target, options):
@@ -85,7 +85,7 @@ def test_rank_0_does_not_wait_for_a_rank_whose_pool_has_failed(tmp_path, corpus)
 @pytest.mark.parametrize(
     "thread, target, options",
     [
-        ("disk-watch", "island.lifecycle.disk_watch.DiskWatch.check", ()),
+        ("disk-watch", "island.lifecycle.failures.DiskWatch.check", ()),
         ("hub-report", "exchange.hub_client.reporter.Reporter._report", HUB),
     ],
 )
@@ -101,7 +101,7 @@ def test_a_run_finishes_without_a_thread_that_only_watches(tmp_path, corpus, thr
 
 def test_the_lighthouse_serves_on_without_its_marks_thread(tmp_path, corpus):
     config = write_config(tmp_path, corpus)
-    path = _customizing(tmp_path, condition="True", target="net.mark_keeper.MarkKeeper.keep", thread="marks")
+    path = _customizing(tmp_path, condition="True", target="net.marks.MarkKeeper.keep", thread="marks")
     command = [sys.executable, "-m", "torchtitan_diloco", "lighthouse", str(config), "--bind", "127.0.0.1:0"]
     port_file = tmp_path / "port"
     with subprocess.Popen(

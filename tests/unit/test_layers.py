@@ -52,7 +52,7 @@ TITAN_FOR_ALL = (f"{PACKAGE}.titan.utils", f"{PACKAGE}.titan.generate_catalog")
 FAST = ("api", "cli", "config", "errors", "observe", "slurm", "workflows", "__init__", "__main__")
 # Commands import these only when they need the weights.
 EXPORT = f"{PACKAGE}.workflows.export"
-TORCHRUN = f"{PACKAGE}.launcher.torchrun"  # a program of its own, which no command imports
+TORCHRUN = f"{PACKAGE}.workflows.run.torchrun"  # a program of its own, which no command imports
 SLOW_IMPORTS = {"torch", "numba", "torchtitan", "torchft", "torchdata", "datasets", "transformers"}
 PURE_FORBIDDEN = ("torch.distributed", "torchtitan", "torchft", "torchdata")
 
@@ -219,7 +219,9 @@ def test_the_parts_of_a_package_import_downwards(package):
 
 
 def test_the_architecture_page_lists_the_layers_in_their_order():
-    table = (ROOT.parent / "docs" / "architecture.md").read_text().partition("## Layers")[2].partition("\n## ")[0]
+    table = (
+        (ROOT.parent / "docs" / "architecture.md").read_text().partition("## Layers")[2].partition("\n## ")[0]
+    )
     rows = re.findall(r"^\| `(\w+)(?:/|\.py)` \|", table, re.MULTILINE)
     assert set(rows) == RANK.keys() - {"__init__", "__main__"}
     assert rows == sorted(rows, key=RANK.get, reverse=True)
@@ -249,7 +251,9 @@ def test_outer_knows_neither_process_groups_nor_torchtitan(module):
     assert [i.name for i in IMPORTS[module] if starts_with(i.name, PURE_FORBIDDEN)] == []
 
 
-@pytest.mark.parametrize("module", [m for m in MODULES if m.split(".")[1] in FAST and not starts_with(m, (EXPORT, TORCHRUN))])
+@pytest.mark.parametrize(
+    "module", [m for m in MODULES if m.split(".")[1] in FAST and not starts_with(m, (EXPORT, TORCHRUN))]
+)
 def test_configuration_and_commands_start_without_torch(module):
     assert {k: v for k, v in loaded_at_start(module).items() if k in SLOW_IMPORTS} == {}
 

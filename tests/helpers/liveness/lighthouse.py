@@ -270,7 +270,7 @@ class GlooNetwork:
 
         clock = self.clock
         stack.enter_context(clock.installed(Condition=NotifiedCondition))
-        for name in ("peer_links", "rendezvous"):
+        for name in ("control_plane", "rendezvous"):
             patch(GLOO + name, PeerClient=partial(Client, self))
         patch(GLOO + "transport", ControlServer=partial(Server, self), advertised=lambda *_: "host")
         patch(
@@ -288,7 +288,7 @@ class GlooNetwork:
         # Rarer polls save time.
         patch("semi_sync.streaming_gateway", POLL_S=2.0)
         patch(GLOO + "rendezvous", RETRY_S=2.0, LOOK_S=0.5)
-        patch(GLOO + "peer_links", PROBE_S=5.0)
+        patch(GLOO + "control_plane", PROBE_S=5.0)
         page = lambda **_: nullcontext(SimpleNamespace(get=self._status_page))
         stack.enter_context(mock.patch.object(marks, "direct_client", page))
         stack.enter_context(

@@ -18,7 +18,7 @@ from torchtitan_diloco.workflows.run.rollback import LocalRollback
 
 def withdraw_only_loaded_requests(monkeypatch):
     """A rollback undid only the amendments of the checkpoint that a site had loaded."""
-    for name in ("observe.requests", "checkpoint.rollbacks", "semi_sync.live_config"):
+    for name in ("store.amendment_requests", "store.rollbacks", "semi_sync.live_config"):
         monkeypatch.setattr(f"torchtitan_diloco.{name}.note_offered", lambda *_: None)
 
     def roll_back(config, agreed, rollbacks):

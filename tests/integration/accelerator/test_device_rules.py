@@ -31,9 +31,9 @@ FAULTS = {
     "fetch awaits the wrong stream": ("island.staging", "record(self._stream)", "record(training)"),
     "push is not awaited": ("island.staging", "if self.staged:", "if False:"),
     "a thread pins on device 0": ("island.staging", "device_index(self._index)", "device_index(None)"),
-    "save is not awaited": ("checkpoint.staging", "if self._pinned:", "if False:"),
+    "save is not awaited": ("island.staging", "if self._pinned:", "if False:"),
     "save ignores the training stream": (
-        "checkpoint.staging",
+        "island.staging",
         "local(copy).copy_",
         "with torch.Stream(): local(copy).copy_",
     ),
@@ -53,8 +53,7 @@ def on_two_ranks(simulator: dict[str, str], tmp_path: Path) -> Run:
 
 def staged_round_trips(*, fault: str) -> str:
     """Move values through both stagers, as slots and saves do. Return what went wrong, or ""."""
-    from torchtitan_diloco.island import staging as of_saves
-    from torchtitan_diloco.island import staging as of_slots
+    from torchtitan_diloco.island import staging
 
     if fault:
         place, old, new = FAULTS[fault]
@@ -64,7 +63,7 @@ def staged_round_trips(*, fault: str) -> str:
         exec(source.replace(old, new), vars(module))
     torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
     weights = torch.zeros(4, device="sim")
-    staging, stager = of_slots.Staging(weights.device), of_saves.KeptCopy(pinned=True)
+    staging, stager = staging.Staging(weights.device), staging.KeptCopy(pinned=True)
     try:
         host = ThreadPoolExecutor(1).submit(staging.allocate, 4).result()
         with staging.pushing():

@@ -285,8 +285,8 @@ def test_port_443_without_the_privilege_gets_a_remedy():
     if not shutil.which("unshare") or subprocess.run([*unprivileged, "true"], capture_output=True).returncode:
         pytest.skip("a network namespace needs root, unshare and setpriv")
     edit("29520", "443")
-    script = "from torchtitan_diloco import cli; from torchtitan_diloco.util import network as listening; cli.dispatch(['hub', 'init', 'run.toml'])"
-    script += "; listening.bind('127.0.0.1', 443)"
+    script = "from torchtitan_diloco import cli; from torchtitan_diloco.util import network"
+    script += "; cli.dispatch(['hub', 'init', 'run.toml']); network.bind('127.0.0.1', 443)"
     environment = {**os.environ, "PYTHONPATH": str(Path(host_scripts.__file__).parents[3])}
     done = subprocess.run(
         [*unprivileged, sys.executable, "-c", script], env=environment, capture_output=True, text=True

@@ -24,7 +24,7 @@ from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.export import hf_assets, weights
+from torchtitan_diloco.workflows.export import hf_assets
 from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers, write_assets
 
 pytestmark = pytest.mark.ci
@@ -249,7 +249,7 @@ def test_a_refused_export_leaves_nothing_and_the_default_format_keeps_the_model(
 def test_a_site_without_transformers_exports_and_is_not_stopped(monkeypatch, capsys):
     train_native()
     assert cli.dispatch(["export", "run", "-o", "checked"]) == 0
-    monkeypatch.delattr(weights, "hf_check")
+    monkeypatch.delattr("torchtitan_diloco.workflows.export.hf_check")
     monkeypatch.delitem(sys.modules, "torchtitan_diloco.workflows.export.hf_check")
     monkeypatch.setitem(sys.modules, "transformers", None)
     assert cli.dispatch(["export", "run", "-o", "export"]) == 0
