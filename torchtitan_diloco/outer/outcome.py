@@ -1,4 +1,4 @@
-"""The result of a slot, shared by all its members."""
+"""The outcome of a slot: the result that all its members share, and the hub's receipt for each delta."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,8 +10,6 @@ from msgspec import Struct
 from torchtitan_diloco.outer.history.amendments import Changes
 from torchtitan_diloco.outer.outliers import describe_outliers
 from torchtitan_diloco.outer.samples.leases import Request
-
-# JOINED outcome
 
 
 class Failure(Enum):
@@ -90,10 +88,6 @@ class SlotResult:
         return {name: end for positions in self.positions.values() for name, end in positions.items()}
 
 
-# JOINED receipts
-# The hub's record of what became of an island's latest deltas. It outlasts restarts of both.
-
-
 class Receipt(Struct, frozen=True, omit_defaults=True):
     """``slot`` consumed the delta that was sent under ``number``, and merged it with ``discount`` or dropped it."""
 
@@ -104,7 +98,10 @@ class Receipt(Struct, frozen=True, omit_defaults=True):
 
 
 class Receipts(Struct, frozen=True):
-    """An island's latest receipts. The hub knows nothing about slots before ``since``, as after losing its folder."""
+    """The hub's record of what became of an island's latest deltas. It outlasts restarts of both.
+
+    The hub knows nothing about slots before ``since``, as after losing its folder.
+    """
 
     since: int
     entries: tuple[Receipt, ...] = ()

@@ -1,4 +1,7 @@
-"""Select a slot's participants as a pure function of the headers, so that all members agree."""
+"""Select and weight a slot's participants as a pure function of the headers, so that all members agree.
+
+This module does not import torch.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -13,7 +16,10 @@ from torchtitan_diloco.outer.samples.assignment import expand, split
 from torchtitan_diloco.outer.samples.leases import Leases, Request, check_request
 from torchtitan_diloco.util.schema import Natural, convert
 
-# JOINED quorum
+Weight = Literal["tokens", "steps", "equal", "adaptive"]
+
+LEAST_RATIO = 0.5
+"""An island gets a warning if its share of the weight is under this fraction of its share of the tokens."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -33,7 +39,7 @@ class Header:
         tokens_total: Committed tokens of that history.
         steps, tokens: Counts since the island last applied this fragment.
         finite: Whether the delta is free of NaN and infinity.
-        positions: Positions of the streams read since the last committed slot (see ``data_assignment``).
+        positions: Positions of the streams read since the last committed slot (see ``samples.assignment``).
         skipped: Ends of the stream ranges whose updates were discarded.
         holds: The shards that the island can read.
         guest: Whether it reads streams of members that it believes absent, or samples that it has not leased.
@@ -203,15 +209,6 @@ def settled(participants: ParticipantSet, headers: Mapping[int, Header]) -> dict
         "outliers": dict(participants.outliers),
         "requests": {i: headers[i].lease for i in participants.members if headers[i].lease},
     }
-
-
-# JOINED shares
-# An island's share of the merge weight, and how it compares with its share of the tokens. Does not import torch.
-
-Weight = Literal["tokens", "steps", "equal", "adaptive"]
-
-LEAST_RATIO = 0.5
-"""An island gets a warning if its share of the weight is under this fraction of its share of the tokens."""
 
 
 def weights(counts: Sequence[tuple[int, int]], kind: Weight, factors: Sequence[float] = ()) -> list[float]:

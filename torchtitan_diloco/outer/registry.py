@@ -5,6 +5,8 @@ as an entry point: group ``torchtitan_diloco.`` + the setting, name = the regist
 
     [project.entry-points."torchtitan_diloco.semi_sync.method"]
     custom = "my_package.custom"     # holds @register_semi_sync("custom")
+
+A plug-in declares its own settings as a dataclass, and users write them in an ``options`` table.
 """
 
 import sys
@@ -19,10 +21,11 @@ import msgspec
 
 from torchtitan_diloco.errors import UserError
 
-# JOINED registry
-
-METHOD, TRANSPORT, WIRE = "semi_sync.method", "transport.kind", "semi_sync.codec.wire"
-OUTER, MERGE = "semi_sync.outer.name", "semi_sync.merge.method"
+METHOD = "semi_sync.method"
+TRANSPORT = "transport.kind"
+WIRE = "semi_sync.codec.wire"
+OUTER = "semi_sync.outer.name"
+MERGE = "semi_sync.merge.method"
 
 SHIPPED: dict[str, tuple[str, ...]] = {
     METHOD: ("none", "sync", "local_sgd", "diloco", "decoupled", "gossip"),
@@ -53,11 +56,12 @@ Shape = Literal["constant", "linear", "cosine"]
 EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE, OUTER, MERGE})
 """Settings whose names third parties can add to."""
 
+TABLES = {"semi_sync.outer.options": OUTER, "transport.options": TRANSPORT}
+"""Table of options -> the setting that names its plug-in."""
 
 _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
 _modules: dict[tuple[str, str], str] = {}
 """(setting, name) -> the module whose import has registered the name."""
-
 
 Entry = TypeVar("Entry")
 
@@ -79,7 +83,9 @@ class Registry(Generic[Entry]):
     """
 
     def __init__(self, setting: str, noun: str, error: type[Exception] = ValueError) -> None:
-        self._setting, self._noun, self._error = setting, noun, error
+        self._setting = setting
+        self._noun = noun
+        self._error = error
         self.entries: dict[str, Entry] = {}
 
     def register(self, name: str, entry: Entry, *, built_in: bool = False) -> None:
@@ -90,7 +96,7 @@ class Registry(Generic[Entry]):
     def find(self, name: str) -> Entry:
         """Return an entry, importing its plug-in if necessary. The error for an unknown name lists the known ones."""
         if name not in self.entries:
-            load_declared(self._setting, name)
+            _load_declared(self._setting, name)
         if name not in self.entries:
             known = ", ".join(sorted(self.entries))
             raise self._error(f'{self._setting}: "{name}" is not a {self._noun}; registered are {known}')
@@ -141,17 +147,17 @@ def _scanned(setting: str, *search_path: str) -> tuple[EntryPoint, ...]:
     return tuple(entry_points(group=_group(setting)))
 
 
-def load_declared(setting: str, name: str) -> None:
+def _load_declared(setting: str, name: str) -> None:
     """Import the entry point declared for the name, if any, so that it registers itself."""
     for entry in entry_points(group=_group(setting), name=name):
         entry.load()
 
 
 def import_plugin(setting: str, name: str) -> None:
-    """Like ``load_declared``, but raises PluginError for any error in the plug-in's module."""
+    """Like ``_load_declared``, but raises PluginError for any error in the plug-in's module."""
     try:
         if name not in SHIPPED[setting] and name not in _added[setting] and name in installed(setting):
-            load_declared(setting, name)
+            _load_declared(setting, name)
     except Exception as error:
         raise PluginError(
             f'the plug-in "{name}" cannot be imported ({type(error).__name__}: {error}); correct the package '
@@ -165,13 +171,6 @@ def _declared(setting: str) -> set[str]:
 
 def _group(setting: str) -> str:
     return f"torchtitan_diloco.{setting}"
-
-
-# JOINED plugin_options
-# A plug-in's own settings. It declares them as a dataclass, and users write them in an ``options`` table.
-
-TABLES = {"semi_sync.outer.options": OUTER, "transport.options": TRANSPORT}
-"""Table of options -> the setting that names its plug-in."""
 
 
 def is_option(key: str) -> bool:

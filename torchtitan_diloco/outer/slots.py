@@ -1,4 +1,4 @@
-"""The common sequence of slots: which fragment slot k exchanges, and after which inner step it is due."""
+"""The common sequence of slots: which fragment and moments slot k exchanges, and when it is due."""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -7,10 +7,25 @@ from typing import NamedTuple
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.history.amendments import SYNC_EVERY, Amendment, history
 
-# JOINED slots
-
 ENDLESS = 1 << 40
 """The steps of a run whose token budget is not spent yet."""
+
+EXP_AVG, EXP_AVG_SQ = MOMENTS = ("exp_avg", "exp_avg_sq")
+
+SETTING = "semi_sync.keep_pace"
+SLOWER = 1.03
+"""An island skips steps only if its steps take this many times as long as the fastest's. Less may be noise."""
+LATE_STEPS = 0.25
+"""A step still fits before a slot if it ends this many of the fastest island's steps late."""
+IDLE_STRIDES = 32
+"""An island whose step outlasts a sync interval idles for up to this many step times between two steps."""
+
+MAX_STRETCH = 4.0
+"""The default of ``hub.max_stretch``."""
+LONGEST_GAP = 2.5
+"""Sync intervals between two slots. After three without a merge, islands reconnect and `no_merge` is raised."""
+GAIN = 2
+"""An island that is behind gains on the hub if it downloads this many bytes for each byte of new results."""
 
 
 def own_steps(steps: int, sync_every: int, own: int | None) -> int:
@@ -52,7 +67,8 @@ class SlotClock:
 
     def amended(self, amendments: Iterable[Amendment]) -> "SlotClock":
         """Return the clock with these amendments applied."""
-        amendments, steps = tuple(amendments), self.steps
+        amendments = tuple(amendments)
+        steps = self.steps
         paces = history(amendments, SYNC_EVERY, self.sync_every)
         if self.budget is not None:
             steps = self.budget.in_effect(amendments).last_step or ENDLESS
@@ -153,22 +169,18 @@ class SlotClock:
         if step >= here[1]:
             return there[1]
         slot = self._reached(step, *here)
-        begin, end = self._due(slot - 1, *here), self._due(slot, *here)
-        first, last = self._due(slot - 1, *there), self._due(slot, *there)
+        begin = self._due(slot - 1, *here)
+        end = self._due(slot, *here)
+        first = self._due(slot - 1, *there)
+        last = self._due(slot, *there)
         return first + (step - begin) * (last - first) // (end - begin)
-
-
-# JOINED moments
-# The schedule on which slots carry the inner optimizer's moments (DES-LOC, arXiv 2505.22549).
-#
-# Outside the inner optimizer, moments are bias-corrected, and the second moment is represented by its square root.
-
-EXP_AVG, EXP_AVG_SQ = MOMENTS = ("exp_avg", "exp_avg_sq")
 
 
 @dataclass(frozen=True, slots=True)
 class MomentSchedule:
-    """Selects the moments of each slot.
+    """Selects the inner optimizer's moments that each slot carries (DES-LOC, arXiv 2505.22549).
+
+    Outside the inner optimizer, moments are bias-corrected, and the second moment is represented by its square root.
 
     Attributes:
         periods: Rounds between two averages, for each moment that is averaged.
@@ -203,20 +215,11 @@ def new_averages(old: Mapping[str, object], new: Mapping[str, object]) -> tuple[
     return tuple(name for name in MOMENTS if name in new and new[name] is not old.get(name))
 
 
-# JOINED pace
-# What islands tell each other to keep pace (``semi_sync.keep_pace``).
-
-SETTING = "semi_sync.keep_pace"
-SLOWER = 1.03
-"""An island skips steps only if its steps take this many times as long as the fastest's. Less may be noise."""
-LATE_STEPS = 0.25
-"""A step still fits before a slot if it ends this many of the fastest island's steps late."""
-IDLE_STRIDES = 32
-"""An island whose step outlasts a sync interval idles for up to this many step times between two steps."""
-
-
 class Pace(NamedTuple):
-    """An island's seconds per inner step, without waits, and its run progress. The least is the fastest."""
+    """An island's seconds per inner step, without waits, and its run progress. The least is the fastest.
+
+    Islands exchange these under ``semi_sync.keep_pace``.
+    """
 
     step_s: float
     step: int
@@ -227,17 +230,9 @@ def stride(step_s: float, fastest_s: float) -> float:
     return step_s / fastest_s if step_s > SLOWER * fastest_s else 1.0
 
 
-# JOINED stretch
-# The limits within which a hub lengthens the sync interval for slow links. The hub and `plan` share them.
-
-MAX_STRETCH = 4.0
-"""The default of ``hub.max_stretch``."""
-LONGEST_GAP = 2.5
-"""Sync intervals between two slots. After three without a merge, islands reconnect and `no_merge` is raised."""
-GAIN = 2
-"""An island that is behind gains on the hub if it downloads this many bytes for each byte of new results."""
-
-
 def longest_gap(max_stretch: float, share: float) -> float:
-    """Return the most sync intervals from one slot to the next, whose fragment has ``share`` of the parameters."""
+    """Return the most sync intervals from one slot to the next, whose fragment has ``share`` of the parameters.
+
+    A hub lengthens the sync interval for slow links up to this limit, which `plan` shares.
+    """
     return min(max_stretch * share, LONGEST_GAP)

@@ -1,4 +1,4 @@
-"""The keys that islands compare beside those of the run's file, and the wording of a difference.
+"""The parts of the run spec that are not in the run's file, and the wording of a difference between islands.
 
 ``amendments.differing_values`` makes the comparison. A key that does not apply to a run is absent.
 """
@@ -14,19 +14,62 @@ import msgspec
 from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS
 from torchtitan_diloco.outer.samples import assignment
 
-# JOINED model_outputs
-# What a model of the user's computes from fixed weights and tokens. Islands compare it, since their code may differ.
-
+MANIFEST = "data.manifest"
+"""The digests of the sources."""
+FINGERPRINT = "model.fingerprint"
+"""A digest of the names and shapes of the exchanged tensors, and of their places in the fragments."""
+FROZEN = "model.frozen_checksum"
+"""A checksum of the frozen parameters that are not exchanged."""
+HASH_ROUTING = "model.hash_routing"
+"""A checksum of DeepSeek V4's routing tables."""
+UNFUSED_RDA = "replay.unfused_rda"
+"""True in the replay of a tape whose RDA decoded each delta first, which rounds differently."""
+TITAN_SERIES = "torchtitan.series"
+"""With the method "sync", because the versions lay out their gradients differently."""
+IDENTITY = "model.identity"
+"""The model's ``Identity``."""
+CHAT_ENCODING = "training.chat_encoding"
+"""Compared between islands that both read conversations."""
+HELD_OUT_FROM = "data.held_out_from"
+"""Compared in a run that holds out samples of its sources."""
 SETTING = "model.outputs"
+"""The ``ModelOutputs`` of a model of the user's, whose code may differ between islands."""
+
+_HINTS = {
+    MANIFEST: "list the same [[data.sources]] on all islands",
+    FINGERPRINT: "the model's parameters or its fragments differ",
+    FROZEN: "start all islands from the same weights, or set island.exchange_frozen on all",
+    HASH_ROUTING: "give all islands the same checkpoint.initial_load_path",
+    AVERAGED_BUFFERS: 'None means island.buffers = "outer_step", or a model without float buffers',
+    UNFUSED_RDA: "replay the same tape on all islands",
+    TITAN_SERIES: "install the same TorchTitan on all islands",
+}
 
 NOISE_FACTOR = 4.0
 """Two islands may differ by this multiple of what bfloat16 changes on either of them."""
 MIN_TOLERANCE = 0.01
 """In nats. Kernels may differ by that much even where bfloat16 changes nothing."""
 
+Identity = Mapping[str, Any]
+"""What the weights mean: the resolved architecture and the tokenizer, as names with JSON values."""
+
+
+def as_settings(identity: Identity) -> dict[str, Identity]:
+    return {IDENTITY: dict(identity)} if identity else {}
+
+
+def identity_in(settings: Mapping[str, Any]) -> Identity:
+    """Return the identity among an island's or a run's settings; empty if they have none."""
+    return settings.get(IDENTITY) or {}
+
+
+def changed(one: Identity, other: Identity) -> list[str]:
+    """List the names whose values differ. A name that only one side knows is no difference."""
+    return sorted(name for name in one.keys() & other.keys() if one[name] != other[name])
+
 
 class ModelOutputs(TypedDict):
-    """The result of ``titan.model.outputs.measure``."""
+    """What a model computes from fixed weights and tokens; see ``titan.model.outputs.measure``."""
 
     inputs: str
     """A digest of all that determines the weights and the tokens. Outputs of other inputs are not compared."""
@@ -59,41 +102,6 @@ def is_other_function(one: ModelOutputs | None, other: ModelOutputs | None) -> b
     return distance(one["losses"], other["losses"]) > tolerance(one, other)
 
 
-def describe_other_function(mine: ModelOutputs, theirs: ModelOutputs, there: str) -> str:
-    difference = distance(mine["losses"], theirs["losses"])
-    return (
-        f"{SETTING}: the model's code computes something else here than {there} (with the same weights, a token's "
-        f"loss differs by {difference:.3g}, and rounding explains {tolerance(mine, theirs):.3g}; install the same "
-        "version of the code of job.base at all sites, see docs/reference/own-code.md#islands-with-different-code)"
-    )
-
-
-# JOINED spec
-
-MANIFEST = "data.manifest"
-"""The digests of the sources."""
-FINGERPRINT = "model.fingerprint"
-"""A digest of the names and shapes of the exchanged tensors, and of their places in the fragments."""
-FROZEN = "model.frozen_checksum"
-"""A checksum of the frozen parameters that are not exchanged."""
-HASH_ROUTING = "model.hash_routing"
-"""A checksum of DeepSeek V4's routing tables."""
-UNFUSED_RDA = "replay.unfused_rda"
-"""True in the replay of a tape whose RDA decoded each delta first, which rounds differently."""
-TITAN_SERIES = "torchtitan.series"
-"""With the method "sync", because the versions lay out their gradients differently."""
-
-_HINTS = {
-    MANIFEST: "list the same [[data.sources]] on all islands",
-    FINGERPRINT: "the model's parameters or its fragments differ",
-    FROZEN: "start all islands from the same weights, or set island.exchange_frozen on all",
-    HASH_ROUTING: "give all islands the same checkpoint.initial_load_path",
-    AVERAGED_BUFFERS: 'None means island.buffers = "outer_step", or a model without float buffers',
-    UNFUSED_RDA: "replay the same tape on all islands",
-    TITAN_SERIES: "install the same TorchTitan on all islands",
-}
-
-
 def describe_differences(values: Mapping[str, tuple[Any, Any]], there: str = "there") -> str:
     """Complete "must agree on ...", given the ``differing_values`` of this island and of the one ``there``."""
     return "; ".join(_describe(key, mine, theirs, there) for key, (mine, theirs) in values.items())
@@ -103,43 +111,18 @@ def _describe(key: str, mine: Any, theirs: Any, there: str) -> str:
     if key == assignment.SETTING:
         return assignment.describe_same_data(mine, theirs)
     if key == SETTING:
-        return describe_other_function(mine, theirs, there)
+        return _describe_other_function(mine, theirs, there)
     hint = f" ({_HINTS[key]})" if key in _HINTS else ""
     return f"{key}: {mine!r} here, {theirs!r} {there}{hint}"
 
 
-# JOINED identity
-# A model's identity among the settings that islands compare.
-#
-# The identity is what the weights mean: the resolved architecture and the tokenizer, as names with JSON values.
-
-Identity = Mapping[str, Any]
-
-IDENTITY = "model.identity"
-
-CHAT_ENCODING = "training.chat_encoding"
-"""Compared between islands that both read conversations."""
-
-HELD_OUT_FROM = "data.held_out_from"
-"""Compared in a run that holds out samples of its sources."""
-
-
-def as_settings(identity: Identity) -> dict[str, Identity]:
-    return {IDENTITY: dict(identity)} if identity else {}
-
-
-def identity_in(settings: Mapping[str, Any]) -> Identity:
-    """Return the identity among an island's or a run's settings; empty if they have none."""
-    return settings.get(IDENTITY) or {}
-
-
-def changed(one: Identity, other: Identity) -> list[str]:
-    """List the names whose values differ. A name that only one side knows is no difference."""
-    return sorted(name for name in one.keys() & other.keys() if one[name] != other[name])
-
-
-# JOINED defaults
-# The defaults that a run began with, as islands and hubs pass them on.
+def _describe_other_function(mine: ModelOutputs, theirs: ModelOutputs, there: str) -> str:
+    difference = distance(mine["losses"], theirs["losses"])
+    return (
+        f"{SETTING}: the model's code computes something else here than {there} (with the same weights, a token's "
+        f"loss differs by {difference:.3g}, and rounding explains {tolerance(mine, theirs):.3g}; install the same "
+        "version of the code of job.base at all sites, see docs/reference/own-code.md#islands-with-different-code)"
+    )
 
 
 class Source(IntEnum):
@@ -154,7 +137,9 @@ class Source(IntEnum):
 
 
 class RunDefaults(msgspec.Struct, frozen=True):
-    """The value that each kept key has if the file does not set it. Islands never compare these.
+    """The defaults that a run began with: the value that each kept key has if the file does not set it.
+
+    Islands and hubs pass these on, but never compare them.
 
     Attributes:
         values: Dotted key -> JSON value. Empty if the trainer was not configured from a TOML file.

@@ -185,7 +185,7 @@ class OuterState:
 
     Attributes:
         slot: The next slot to attempt.
-        positions: Stream positions at the last committed slot (see ``data_assignment``).
+        positions: Stream positions at the last committed slot (see ``samples.assignment``).
         members: The islands of that slot and their shards (None until the first commit).
         hand_over: Whether shards are reassigned at committed slots, rather than kept by the initial members.
         clock: The run's slot clock, which dates the end of a run with a token budget.

@@ -1,4 +1,7 @@
-"""Stream one flat tensor in safetensors format, without holding a second copy on either side."""
+"""Move flat tensors between memory and files, without holding a second copy.
+
+A tensor is streamed in safetensors format, one per file, or offloaded to a file that is mapped in its place.
+"""
 
 import json
 import logging
@@ -20,8 +23,6 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
-
-# JOINED tensor_files
 
 PIECE = 1 << 20  # bytes
 HEADER_LIMIT = 1 << 16  # bytes; one tensor needs about 100
@@ -63,7 +64,8 @@ def read(name: str, pieces: Iterator[bytes]) -> tuple[torch.Tensor, int]:
     at = 8 + _head_length(start)
     flat = buffer_pool.empty(*_described(name, start[8:at]))
     values = flat.view(torch.uint8).numpy().data
-    filled, piece = 0, start[at:]
+    filled = 0
+    piece = start[at:]
     while piece is not None:
         if filled + len(piece) > len(values):
             raise ValueError(f"{name} is longer than its header says")
@@ -93,7 +95,9 @@ def _described(name: str, head: bytes) -> tuple[int, torch.dtype]:
     """Elements and dtype of the one flat tensor that a header describes."""
     try:
         entry = json.loads(head)[name]
-        shape, dtype, offsets = entry["shape"], DTYPES[entry["dtype"]], entry["data_offsets"]
+        shape = entry["shape"]
+        dtype = DTYPES[entry["dtype"]]
+        offsets = entry["data_offsets"]
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"the header of {name} is malformed") from error
     if len(shape) != 1 or not isinstance(shape[0], int) or shape[0] < 0:
@@ -103,20 +107,17 @@ def _described(name: str, head: bytes) -> tuple[int, torch.dtype]:
     return shape[0], dtype
 
 
-# JOINED offload
-# Move outer state that is being replaced from memory to scratch files.
-#
-# A heal must keep the old state until the new one is complete, because the island falls back on it if the source is lost.
-# State that was read from a checkpoint is mapped from there instead of being written again.
-
-
 def remember_file(tensor: torch.Tensor, path: Path, offset: int) -> None:
     """Note that a file holds a flat tensor's bytes from ``offset`` on. The tensor must not change. Raises OSError."""
     vars(tensor)["file"] = path, offset, _identity(path.stat())
 
 
 def offload(tensor: torch.Tensor, folder: Path) -> None:
-    """Map a flat tensor from its file or a ``mapped_copy``, in place, so that all its holders release the memory."""
+    """Map a flat tensor from its file or a ``mapped_copy``, in place, so that all its holders release the memory.
+
+    A heal must keep the old outer state until the new one is complete, because the island falls back on it if the source
+    is lost. State that was read from a checkpoint is mapped from there instead of being written again.
+    """
     if tensor.nbytes < buffer_pool.SMALL or vars(tensor).get("offloaded"):
         return
     try:
@@ -136,7 +137,7 @@ def _mapped_file(tensor: torch.Tensor) -> torch.Tensor | None:
     if "file" not in vars(tensor):
         return None
     path, offset, identity = vars(tensor)["file"]
-    with suppress(OSError), open(path, "rb") as file:
+    with suppress(OSError), open(path, "rb") as file:  # the checkpoint may have been pruned
         if _identity(os.fstat(file.fileno())) == identity:
             # PyTorch needs writable memory. With "c", no write could reach the file.
             mapped = np.memmap(file, np.uint8, "c", offset, tensor.nbytes)
@@ -150,9 +151,8 @@ def _identity(status: os.stat_result) -> tuple[int, int, int]:
 
 def mapped_copy(tensor: torch.Tensor, folder: Path) -> torch.Tensor:
     """Copy a flat tensor to an unnamed file, which disappears with the copy or the process. Raises OSError."""
-    if (
-        shutil.disk_usage(folder).free < 2 * tensor.nbytes
-    ):  # a full disk would stop the journal and checkpoints
+    # A full disk would stop the journal and checkpoints.
+    if shutil.disk_usage(folder).free < 2 * tensor.nbytes:
         raise OSError(f"{folder} has too little free space")
     with ExitStack() as on_error:
         file = on_error.enter_context(tempfile.TemporaryFile(dir=folder))

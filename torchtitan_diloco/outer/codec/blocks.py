@@ -1,4 +1,4 @@
-"""Base class of codecs with one scale per block of consecutive values."""
+"""The parts that the block-scaled codecs (int8, int4 and fp4) share: base class, packing, noise and compiled kernels."""
 
 import hashlib
 from collections.abc import Sequence
@@ -12,18 +12,24 @@ from torchtitan_diloco.outer.kernels.jit import Loop, ready, want
 from torchtitan_diloco.outer.kernels.tiles import int32
 from torchtitan_diloco.outer.registry import LARGEST_BLOCK
 
-# JOINED blocks
-
 FUSED_VALUES = 1 << 20
 """Chunk size of the compiled kernels. They pass over a chunk once, so call overhead matters more than the cache.
 
 RDA's norms are added up chunk by chunk, so event tapes depend on this value.
 """
 
+# lowbias32, by C. Wellons: https://nullprogram.com/blog/2018/07/31/ (public domain). The step is 2^32 / golden ratio.
+NOISE_STEP = 0x9E3779B9
+NOISE_MULTIPLIERS = (0x7FEB352D, 0x846CA68B)
+
+WIDTH = 32
+GROUP = 4096
+"""``numba_sums`` adds the squares of each ``GROUP`` values into ``WIDTH`` partial sums."""
+
 
 @dataclass(frozen=True, slots=True)
 class BlockCodec(Codec):
-    """A scale for each ``block`` values. Raises ValueError unless block is an even number from 2 to 65536."""
+    """A scale for each ``block`` consecutive values. Raises ValueError unless block is an even number from 2 to 65536."""
 
     block: int = 64
     stochastic: bool = False
@@ -41,14 +47,10 @@ class BlockCodec(Codec):
         return self.block
 
 
-# JOINED nibbles
-# Pack two 4-bit codes per byte, and unpack them to float32 with one table lookup.
-
-
 class Nibbles:
     """Packs ``size`` codes (even) into ``size / 2`` bytes: the value at the even position in the low four bits.
 
-    levels: the 16 values that codes 0 to 15 stand for.
+    Unpacking is one table lookup. ``levels`` are the 16 values that codes 0 to 15 stand for.
     """
 
     def __init__(self, size: int, levels: torch.Tensor, device: torch.device) -> None:
@@ -78,16 +80,6 @@ class Nibbles:
         return self._values.view(torch.float32)
 
 
-# JOINED noise
-# Noise for stochastic rounding: a hash of seed and position, identical on any machine and thread count.
-#
-# ``torch.Generator`` does not guarantee this across versions and devices.
-
-# lowbias32, by C. Wellons: https://nullprogram.com/blog/2018/07/31/ (public domain). The step is 2^32 / golden ratio.
-STEP = 0x9E3779B9
-MULTIPLIERS = (0x7FEB352D, 0x846CA68B)
-
-
 def noise_seed(run: str, slot: int, part: int, island: int) -> int:
     """Return a 64-bit seed that differs for every island, slot and part of a run.
 
@@ -98,21 +90,24 @@ def noise_seed(run: str, slot: int, part: int, island: int) -> int:
     return int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "little")
 
 
-def as_int32(value: int) -> int:
+def _as_int32(value: int) -> int:
     """The low 32 bits as torch's signed integer."""
     return (value & 0xFFFFFFFF ^ 0x80000000) - 0x80000000
 
 
 class Noise:
-    """32 random bits for each of ``size`` consecutive positions.
+    """Noise for stochastic rounding: 32 random bits for each of ``size`` consecutive positions.
 
     With a, b the low and high half of the seed and i the position, all modulo 2^32:
-    z = i * STEP + a;  z ^= z >> 16;  z *= M_0;  z ^= b;  z ^= z >> 15;  z *= M_1.  The high bits are the better ones.
+    z = i * NOISE_STEP + a;  z ^= z >> 16;  z *= M_0;  z ^= b;  z ^= z >> 15;  z *= M_1.  The high bits are the better ones.
+
+    As a hash of seed and position, the noise is identical on any machine and thread count. ``torch.Generator`` does not
+    guarantee this across versions and devices.
     """
 
     def __init__(self, size: int, bits: int, device: torch.device) -> None:
         """Prepare to draw ``bits`` bits (1 to 31) per position."""
-        positions = torch.arange(size, dtype=torch.int64, device=device) * STEP & 0xFFFFFFFF
+        positions = torch.arange(size, dtype=torch.int64, device=device) * NOISE_STEP & 0xFFFFFFFF
         self._steps = ((positions ^ 0x80000000) - 0x80000000).to(torch.int32)
         self._bits = torch.empty_like(self._steps)
         self._shifted = torch.empty_like(self._steps)
@@ -122,7 +117,7 @@ class Noise:
             n: (int32(n, device), int32((1 << (32 - n)) - 1, device)) for n in (15, 16, 32 - bits)
         }
         self._last = 32 - bits
-        self._multipliers = [int32(as_int32(m), device) for m in MULTIPLIERS]
+        self._multipliers = [int32(_as_int32(m), device) for m in NOISE_MULTIPLIERS]
 
     def _shift(self, count: int, out: torch.Tensor) -> torch.Tensor:
         shift, mask = self._shifts[count]
@@ -131,19 +126,12 @@ class Noise:
     def draw(self, seed: int, first: int) -> torch.Tensor:
         """Return int32 ``[size]`` random bits for the positions from ``first``, valid until the next call."""
         z, shifted = self._bits, self._shifted
-        torch.add(self._steps, self._start.fill_(as_int32(first * STEP + seed)), out=z)
+        torch.add(self._steps, self._start.fill_(_as_int32(first * NOISE_STEP + seed)), out=z)
         z.bitwise_xor_(self._shift(16, shifted))
-        z.mul_(self._multipliers[0]).bitwise_xor_(self._key.fill_(as_int32(seed >> 32)))
+        z.mul_(self._multipliers[0]).bitwise_xor_(self._key.fill_(_as_int32(seed >> 32)))
         z.bitwise_xor_(self._shift(15, shifted))
         z.mul_(self._multipliers[1])
         return self._shift(self._last, z)
-
-
-# JOINED compiled
-# Compiled CPU codec kernels (see ``outer.kernels.jit``), faster than the torch kernels and bitwise identical.
-
-WIDTH, GROUP = 32, 4096
-"""``numba_sums`` adds the squares of each ``GROUP`` values into ``WIDTH`` partial sums."""
 
 
 def compiled(kernel: Kernel, wire: str, block: int, stochastic: bool, device: torch.device) -> Kernel:
@@ -194,7 +182,7 @@ class FusedSums(Kernel):
 
 
 class CompiledKernel(FusedSums):
-    """A numba kernel for a block-scaled codec."""
+    """A numba kernel (see ``outer.kernels.jit``), which is faster than the torch kernel and bitwise identical."""
 
     def __init__(self, otherwise: Kernel, wire: str, block: int, stochastic: bool) -> None:
         """Use the kernel ``otherwise`` until compilation finishes."""
@@ -209,7 +197,7 @@ class CompiledKernel(FusedSums):
         if not self._encode.done() or (loop := self._encode.result()) is None:
             return self._otherwise.encode(values, wire, seed, first)
         scales, codes = wire
-        start, key = (first * STEP + seed) & 0xFFFFFFFF, seed >> 32
+        start, key = (first * NOISE_STEP + seed) & 0xFFFFFFFF, seed >> 32
         arrays = values.numpy(), scales.numpy(), codes.numpy()
         loop(*arrays, self._block, self._stochastic, start, key)
 

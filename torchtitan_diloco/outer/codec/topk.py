@@ -1,13 +1,7 @@
-"""topk: the k largest of every 4096 values, as 8-bit integers with their indices (as in SparseLoCo, 2508.15706).
-
-Layout, with n = ceil(numel / 4096) chunks: n scales (bfloat16), n * k signed bytes, n * 3k/2 bytes of indices. A partial last
-chunk is zero-padded to full size. Values in a chunk are sorted by decreasing magnitude. Two 12-bit indices p, q take three
-bytes: p & 255, (p >> 8)|((q & 15) << 4), q >> 4.
+"""The top-k codecs, which send the k largest of every 4096 values with their indices (SparseLoCo, arXiv 2508.15706).
 
 Magnitudes are compared as float32 bits without the sign and the lowest 12 (to one part in 2048), and ties go to the lower
-index, so selection and order do not depend on the implementation. The k values are quantized as one int8 block. That costs
-2.5 bytes per sent value instead of bfloat16's 3.5, with an error that is small next to that of sparsification. A chunk
-containing NaN or infinity sends only NaN.
+index, so selection and order do not depend on the implementation. A partial last chunk is zero-padded to full size.
 """
 
 from dataclasses import dataclass
@@ -21,14 +15,29 @@ from torchtitan_diloco.outer.codec.integer import Quantizer
 from torchtitan_diloco.outer.kernels.tiles import int32
 from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
 
-# JOINED topk
-
 MAGNITUDE_BITS = 0x7FFFF000
+
+LEVEL_BYTES = 4
+STEPS = 4095
+"""``TopK2Bit`` rounds magnitudes to this many steps of the largest."""
+LLOYD_ITERATIONS = 2
+LARGEST_LEVEL = np.float32(torch.finfo(torch.bfloat16).max)
+
+Floats = NDArray[np.float32]
+Keys = NDArray[np.int32]
 
 
 @dataclass(frozen=True, slots=True)
 class TopK(Codec):
-    """Send a fraction ``density`` of the values, rounded to an even k per chunk; (2.5 k + 2) / 4096 bytes per value."""
+    """topk: send a fraction ``density`` of the values as 8-bit integers, in (2.5 k + 2) / 4096 bytes per value.
+
+    Layout, with n = ceil(numel / 4096) chunks: n scales (bfloat16), n * k signed bytes, n * 3k/2 bytes of indices. The
+    density is rounded to an even k. Values in a chunk are sorted by decreasing magnitude. Two 12-bit indices p, q take
+    three bytes: p & 255, (p >> 8)|((q & 15) << 4), q >> 4.
+
+    The k values are quantized as one int8 block. That costs 2.5 bytes per sent value instead of bfloat16's 3.5, with an
+    error that is small next to that of sparsification. A chunk containing NaN or infinity sends only NaN.
+    """
 
     density: float = DEFAULT_DENSITY
     stochastic: bool = False
@@ -114,77 +123,22 @@ class TopKKernel(Kernel):
         pairs[:, 1].copy_(low)
 
 
-# JOINED elias_fano
-# Elias-Fano coding of up to k increasing indices below a bound. Unused places at the end hold the bound itself.
-#
-# Each index is split into ``low_bits`` low bits, which are stored as they are, and a high part. The high parts go into a
-# bitmap, in which index number i sets bit ``high + i``. The size is fixed, at about 2 + log2(bound / k) bits per index.
-
-
-class EliasFano:
-    """Codes rows of ``k`` indices as rows of ``bits`` bits, one per uint8: the low bits plane by plane, then the bitmap."""
-
-    def __init__(self, k: int, bound: int) -> None:
-        self._k, self._bound = k, bound
-        self._low_bits = (bound // k).bit_length() - 1
-        self._bitmap = k * self._low_bits
-        self.bits = self._bitmap + k + (bound >> self._low_bits)
-
-    def encode(self, indices: NDArray[np.int32], out: NDArray[np.uint8]) -> None:
-        """Write ``[rows, k]`` indices to ``out`` (``[rows, bits]``)."""
-        k = self._k
-        for bit in range(self._low_bits):
-            out[:, bit * k : (bit + 1) * k] = indices >> bit & 1
-        bitmap = out[:, self._bitmap :]
-        bitmap[:] = 0
-        np.put_along_axis(bitmap, (indices >> self._low_bits) + np.arange(k), 1, axis=1)
-
-    def decode(self, bits: NDArray[np.uint8]) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
-        """Return the indices, and whether each row is one that ``encode`` can write. Other rows give 0 to k - 1."""
-        k, rank = self._k, np.arange(self._k)
-        bitmap = bits[:, self._bitmap :].astype(np.bool_)
-        rows, width = bitmap.shape
-        valid = bitmap.sum(axis=1, dtype=np.int16) == k
-        bitmap[~valid] = np.arange(width) < k
-        indices = np.flatnonzero(bitmap).reshape(rows, k) - np.arange(rows)[:, None] * width - rank
-        low = np.zeros((rows, k), np.uint16)
-        for bit in reversed(range(self._low_bits)):
-            low += low
-            low += bits[:, bit * k : (bit + 1) * k]
-        indices = indices << self._low_bits | low
-        valid &= (indices[:, 1:] >= np.minimum(indices[:, :-1] + 1, self._bound)).all(axis=1)
-        valid &= indices.max(axis=1) <= self._bound
-        indices[~valid] = rank
-        return indices, valid
-
-
-# JOINED topk_2bit
-# topk_2bit: the k largest of every 4096 values, in two bits each, with Elias-Fano indices (SparseLoCo, arXiv 2508.15706).
-#
-# Layout of each chunk: a low and a high level (bfloat16), then a bit string that fills each byte from its lowest bit: k signs
-# (1 is negative), k choices (1 is the high level), and the indices (see ``elias_fano``). Values are in the order of their
-# indices. Zeros are never sent: a chunk with fewer than k other values leaves places unused, whose sign and choice are 0. A
-# partial last chunk is zero-padded to full size.
-#
-# Values are selected as in ``topk``. The levels are the means of the smaller and the larger magnitudes after two iterations of
-# Lloyd's algorithm, starting from a split at the mean. Magnitudes are first rounded to multiples of 1/4095 of the largest,
-# which makes the sums exact in any order.
-#
-# A chunk with NaN or infinity decodes as NaN, and so does one with malformed indices or levels. The slot then fails, and the
-# anchor is unchanged.
-
-LEVEL_BYTES = 4
-STEPS = 4095
-LLOYD_ITERATIONS = 2
-LARGEST_LEVEL = np.float32(torch.finfo(torch.bfloat16).max)
-
-Floats = NDArray[np.float32]
-Keys = NDArray[np.int32]
-
-
 @dataclass(frozen=True, slots=True)
 class TopK2Bit(Codec):
-    """Send a fraction ``density`` of the values, rounded to a multiple of 8 per chunk. CPU only."""
+    """topk_2bit: send a fraction ``density`` of the values in two bits each, with k rounded to a multiple of 8. CPU only.
+
+    Layout of each chunk: a low and a high level (bfloat16), then a bit string that fills each byte from its lowest bit: k
+    signs (1 is negative), k choices (1 is the high level), and the indices (see ``EliasFano``). Values are in the order
+    of their indices. Zeros are never sent: a chunk with fewer than k other values leaves places unused, whose sign and
+    choice are 0.
+
+    The levels are the means of the smaller and the larger magnitudes after two iterations of Lloyd's algorithm, starting
+    from a split at the mean. Magnitudes are first rounded to multiples of 1/4095 of the largest, which makes the sums
+    exact in any order.
+
+    A chunk with NaN or infinity decodes as NaN, and so does one with malformed indices or levels. The slot then fails,
+    and the anchor is unchanged.
+    """
 
     density: float = DEFAULT_DENSITY
 
@@ -314,3 +268,45 @@ def _to_bfloat16(values: Floats) -> NDArray[np.uint16]:
     """Round to the nearest bfloat16, ties to even, and return its bits."""
     bits = values.view(np.uint32)
     return ((bits + 0x7FFF + (bits >> 16 & 1)) >> 16).astype("<u2")
+
+
+class EliasFano:
+    """Elias-Fano coding of rows of up to ``k`` increasing indices below ``bound``. Unused places at the end hold the bound.
+
+    Each index is split into ``low_bits`` low bits, which are stored as they are, and a high part. The high parts go into
+    a bitmap, in which index number i sets bit ``high + i``. The size is fixed, at about 2 + log2(bound / k) bits per
+    index. A coded row has ``bits`` bits, one per uint8: the low bits plane by plane, then the bitmap.
+    """
+
+    def __init__(self, k: int, bound: int) -> None:
+        self._k, self._bound = k, bound
+        self._low_bits = (bound // k).bit_length() - 1
+        self._bitmap = k * self._low_bits
+        self.bits = self._bitmap + k + (bound >> self._low_bits)
+
+    def encode(self, indices: NDArray[np.int32], out: NDArray[np.uint8]) -> None:
+        """Write ``[rows, k]`` indices to ``out`` (``[rows, bits]``)."""
+        k = self._k
+        for bit in range(self._low_bits):
+            out[:, bit * k : (bit + 1) * k] = indices >> bit & 1
+        bitmap = out[:, self._bitmap :]
+        bitmap[:] = 0
+        np.put_along_axis(bitmap, (indices >> self._low_bits) + np.arange(k), 1, axis=1)
+
+    def decode(self, bits: NDArray[np.uint8]) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
+        """Return the indices, and whether each row is one that ``encode`` can write. Other rows give 0 to k - 1."""
+        k, rank = self._k, np.arange(self._k)
+        bitmap = bits[:, self._bitmap :].astype(np.bool_)
+        rows, width = bitmap.shape
+        valid = bitmap.sum(axis=1, dtype=np.int16) == k
+        bitmap[~valid] = np.arange(width) < k
+        indices = np.flatnonzero(bitmap).reshape(rows, k) - np.arange(rows)[:, None] * width - rank
+        low = np.zeros((rows, k), np.uint16)
+        for bit in reversed(range(self._low_bits)):
+            low += low
+            low += bits[:, bit * k : (bit + 1) * k]
+        indices = indices << self._low_bits | low
+        valid &= (indices[:, 1:] >= np.minimum(indices[:, :-1] + 1, self._bound)).all(axis=1)
+        valid &= indices.max(axis=1) <= self._bound
+        indices[~valid] = rank
+        return indices, valid

@@ -1,6 +1,7 @@
-"""Combine a file's settings with the run's amendments, of which the latest request wins.
+"""Turn the requests of ``torchtitan-diloco amend`` into amendments, and those into the settings in effect.
 
-Jobs and commands all use ``settings_in_effect``, so this module does not import torch.
+Of several requests for a setting, the latest wins. Islands, the hub and commands all use this module, so it does not
+import torch.
 """
 
 import time
@@ -22,8 +23,6 @@ from torchtitan_diloco.outer.history.amendments import (
 )
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
-# JOINED in_effect
-
 NOT_CONFIGURED: dict[str, Any] = {WEIGHTS: {}, LR_SCALE: 1.0}
 """The values before any amendment of the settings that have no key in the run's configuration."""
 INHERITED = "inherited-"
@@ -31,6 +30,21 @@ INHERITED = "inherited-"
 
 Request = Mapping[str, Any]
 """Setting -> new value."""
+
+REPLACED = "the run has adopted a later request for the same settings; to change them again, repeat `amend`"
+
+
+def new_request_id() -> str:
+    """Return an id that sorts by time, so that the later of two concurrent requests wins."""
+    return f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}"
+
+
+def describe(request: Request) -> str:
+    """Format a request. Weights appear in the order of their sources, whose names in the run may be digests."""
+    shown = {
+        key: list(value.values()) if isinstance(value, dict) else value for key, value in request.items()
+    }
+    return ", ".join(f"{key} = {value}" for key, value in shown.items())
 
 
 def settings_in_effect(
@@ -103,27 +117,8 @@ def repairs(agreed: Sequence[Amendment]) -> dict[str, Changes]:
     return dict(found)
 
 
-# JOINED amendment_requests
-# Turn a request of ``torchtitan-diloco amend`` into the changes that a slot adopts. Islands and the hub both do so.
-
-REPLACED = "the run has adopted a later request for the same settings; to change them again, repeat `amend`"
-
-
-def new_request_id() -> str:
-    """Return an id that sorts by time, so that the later of two concurrent requests wins."""
-    return f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}"
-
-
-def describe(request: Mapping[str, Any]) -> str:
-    """Show adopted weights in the order of their sources, whose names in the run may be digests."""
-    shown = {
-        key: list(value.values()) if isinstance(value, dict) else value for key, value in request.items()
-    }
-    return ", ".join(f"{key} = {value}" for key, value in shown.items())
-
-
 def changes_of(
-    request: Mapping[str, Any], slot: int, clock: SlotClock, agreed: Sequence[Amendment], *,
+    request: Request, slot: int, clock: SlotClock, agreed: Sequence[Amendment], *,
     configured: Callable[[str], Any], sources: Sequence[str], overlap: int, steps: int, name: str | None = None,
 ) -> Changes:  # fmt: skip
     """Return the changes for ``slot`` to adopt. Raises ValueError if the run cannot take them.
@@ -164,7 +159,8 @@ def require_exchange(
     """
     if SYNC_EVERY not in changes:
         return
-    every, own = changes[SYNC_EVERY][1], clock.own or clock.sync_every
+    every = changes[SYNC_EVERY][1]
+    own = clock.own or clock.sync_every
     least = max(clock.fragments, -(-max(clock.fragments, overlap + 1) * clock.sync_every // own))
     if every < least:
         raise ValueError(

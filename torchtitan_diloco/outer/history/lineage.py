@@ -2,6 +2,9 @@
 
 A fragment's ``trail`` field holds a prefix of each recent lineage hash. This distinguishes an island that is merely behind
 from one that continued alone, without storing the full history.
+
+A state also records where its run comes from: its ``Origin``, and each ``Takeover`` after which its history may have
+forked. Every island that loads the state therefore has both. Commands use this module, so it does not import torch.
 """
 
 import hashlib
@@ -14,12 +17,6 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.rollback import generation_of, is_discarded, rollbacks_of, unpack
 from torchtitan_diloco.util.schema import Natural, convert
 
-# JOINED origin
-# Where a run comes from: its identity, its initial weights, and the takeovers after which its history may have forked.
-#
-# Both are part of the outer state, so every island that loads the state has them. Commands use this module, so it does not
-# import torch.
-
 RANDOM = "random"
 """The weights of a run that trains from scratch."""
 AWAITED = "awaited"
@@ -27,6 +24,13 @@ AWAITED = "awaited"
 
 State = Mapping[str, Any]
 """The result of ``OuterState.describe``."""
+FragmentEntry = Mapping[str, Any]
+"""One of its "fragments"."""
+
+MARK = 8
+"""Length of a lineage prefix. 32 bits are enough against accidental collisions."""
+KEPT = 512
+"""Number of recent versions whose lineage prefix is kept."""
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -124,14 +128,14 @@ def is_replaced(began: int, generation: int, replaces: int) -> bool:
     return 0 < began <= replaces and generation <= replaces
 
 
-# JOINED lineage
+def tokens_of(state: State) -> int:
+    """Committed tokens, summed over the fragments."""
+    return sum(entry["tokens"] for entry in state["fragments"])
 
-MARK = 8
-"""Length of a lineage prefix. 32 bits are enough against accidental collisions."""
-KEPT = 512
-"""Number of recent versions whose lineage prefix is kept."""
 
-"""The result of ``OuterState.describe``."""
+def turn_of(state: State) -> int:
+    """Number of committed slots."""
+    return sum(entry["version"] for entry in state["fragments"])
 
 
 def extend(trail: str, lineage: str) -> str:
@@ -139,7 +143,7 @@ def extend(trail: str, lineage: str) -> str:
     return (trail + lineage[:MARK])[-MARK * KEPT :]
 
 
-def _mark(entry: Mapping[str, Any], version: int) -> str | None:
+def _mark(entry: FragmentEntry, version: int) -> str | None:
     """Return the lineage prefix at the current or an earlier version, or None if it is no longer kept."""
     back = entry["version"] - version
     trail = entry.get("trail") or entry["lineage"][:MARK]  # earlier formats have none
@@ -147,21 +151,22 @@ def _mark(entry: Mapping[str, Any], version: int) -> str | None:
     return trail[start : start + MARK] if start >= 0 else None
 
 
-def has_ancestor(entry: Mapping[str, Any], version: int, lineage: str) -> bool:
+def has_ancestor(entry: FragmentEntry, version: int, lineage: str) -> bool:
     """Return whether a fragment's history includes this version, or is too long to tell."""
     return not version or (version <= entry["version"] and _mark(entry, version) in (None, lineage[:MARK]))
 
 
-def is_proven_ancestor(entry: Mapping[str, Any], version: int, lineage: str) -> bool:
+def is_proven_ancestor(entry: FragmentEntry, version: int, lineage: str) -> bool:
     """Like ``has_ancestor``, but return False if the history is too long to tell."""
     return version <= entry["version"] and _mark(entry, version) == lineage[:MARK]
 
 
-def _has_parted(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> bool:
+def _has_diverged(mine: FragmentEntry, theirs: FragmentEntry) -> bool:
     version = min(mine["version"], theirs["version"])
     if version == 0:  # initial weights are not history
         return False
-    before, after = _mark(mine, version), _mark(theirs, version)
+    before = _mark(mine, version)
+    after = _mark(theirs, version)
     # Treat a history too old to compare as diverged, because it may be the only copy.
     return before is None or after is None or before != after
 
@@ -181,7 +186,7 @@ def have_diverged(mine: State, theirs: State) -> bool:
     pairs = list(zip(mine["fragments"], theirs["fragments"], strict=True))
     leads = [a["version"] - b["version"] for a, b in pairs]
     is_crossed = ("leases" in mine or "leases" in theirs) and _are_crossed(leads)
-    return is_crossed or any(_has_parted(a, b) for a, b in pairs)
+    return is_crossed or any(_has_diverged(a, b) for a, b in pairs)
 
 
 def _are_crossed(leads: Sequence[int]) -> bool:
@@ -200,7 +205,7 @@ def is_too_old(mine: State, theirs: State) -> bool:
     )
 
 
-def _differ_at(mine: Mapping[str, Any], theirs: Mapping[str, Any], version: int) -> bool:
+def _differ_at(mine: FragmentEntry, theirs: FragmentEntry, version: int) -> bool:
     """Return whether both fragments still keep the lineage of a version, and it differs."""
     marks = {_mark(mine, version), _mark(theirs, version)}
     return len(marks) == 2 and None not in marks
@@ -218,7 +223,7 @@ class Head(NamedTuple):
     trail: str
 
     @classmethod
-    def of(cls, entry: Mapping[str, Any]) -> "Head":
+    def of(cls, entry: FragmentEntry) -> "Head":
         trail = entry.get("trail") or entry["lineage"][:MARK]
         return cls(entry["tokens"], entry["version"], trail[-2 * MARK :])
 
@@ -305,7 +310,8 @@ def require_one_beginning(mine: State, theirs: State) -> None:
         # Random weights have no lineage yet, those of ``OuterState.begin`` have.
         if a["version"] == b["version"] == 0 and a["lineage"] and b["lineage"] and a["digest"] != b["digest"]:
             raise UserError(begins_with_others(a["digest"], b["digest"]))
-    intended, begun = _beginning(mine), _beginning(theirs)
+    intended = _beginning(mine)
+    begun = _beginning(theirs)
     has_awaited_ones = AWAITED in (intended, begun) and RANDOM not in (intended, begun)
     if intended and begun and intended != begun and not has_awaited_ones:
         raise UserError(_began_otherwise(intended, begun, has_trained=bool(turn_of(mine))))
@@ -330,16 +336,6 @@ def begins_with_others(mine: str, theirs: str) -> str:
         f"that the run begins with ({theirs[:12]}); give all islands the same checkpoint, or remove the setting on "
         "this island, which then gets the run's weights from the others"
     )
-
-
-def tokens_of(state: State) -> int:
-    """Committed tokens, summed over the fragments."""
-    return sum(entry["tokens"] for entry in state["fragments"])
-
-
-def turn_of(state: State) -> int:
-    """Number of committed slots."""
-    return sum(entry["version"] for entry in state["fragments"])
 
 
 def _rank(state: State) -> tuple[int, int, int, list[str]]:

@@ -1,4 +1,7 @@
-"""The restart rule of a run without a hub: which islands may hold its newest model. Nothing here does I/O.
+"""Decide which islands may bootstrap or restart a run without a hub. Nothing here does I/O.
+
+Islands that see the same members reach the same decision to bootstrap. A restart needs the islands that may hold the
+newest model.
 
 Every island saves the run's members on its own disk. Only a member changes them, and it never removes itself. It removes an
 island only if it holds all that the island had committed. So the last member has the newest model and may restart the run
@@ -10,8 +13,6 @@ from dataclasses import dataclass, field, replace
 
 from torchtitan_diloco.outer.history.rollback import unpack
 from torchtitan_diloco.util.schema import Natural
-
-# JOINED membership
 
 RUNNING = ("founder", "ready")
 WAITING = ("joining", "due")
@@ -148,10 +149,6 @@ class SavedMembership:
         return f"island {island} ({site})" if site else f"island {island}"
 
 
-# JOINED bootstrap
-# Decide when islands may bootstrap a new run. Islands that see the same members reach the same decision.
-
-
 def least(rule: str, islands: int) -> int:
     """Return the minimum number of islands that may bootstrap the run after the timeout."""
     return {"majority": islands // 2 + 1, "any": 1}.get(rule, islands)
@@ -178,10 +175,12 @@ def absent_leader(recorded: Mapping[int, int], present: Mapping[int, int], reset
         reset: How the user erases the record.
     """
     absent = {island: rounds for island, rounds in sorted(recorded.items()) if island not in present}
-    leader, reached = max(absent, key=absent.__getitem__, default=None), max(present.values(), default=0)
+    leader = max(absent, key=absent.__getitem__, default=None)
+    reached = max(present.values(), default=0)
     if leader is None or absent[leader] <= reached:
         return ""
-    (generation, rounds), (own_generation, own_rounds) = unpack(absent[leader]), unpack(reached)
+    generation, rounds = unpack(absent[leader])
+    own_generation, own_rounds = unpack(reached)
     lead = "after a rollback" if generation > own_generation else f"round {rounds}, against {own_rounds} here"
     return (
         f"island {leader} holds the run's model ({lead}) and is not running; "

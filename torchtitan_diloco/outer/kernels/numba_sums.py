@@ -14,7 +14,7 @@ from numba.extending import intrinsic, models, register_model
 from numpy import float32, float64, uint32, uint64
 from numpy.typing import NDArray
 
-WIDTH, GROUP = 32, 4096  # as in ``codec.compiled``
+WIDTH, GROUP = 32, 4096  # as in ``codec.blocks``
 
 I8, I16, I32, F32 = ir.IntType(8), ir.IntType(16), ir.IntType(32), ir.FloatType()
 INTEGERS, FLOATS = ir.VectorType(I32, WIDTH), ir.VectorType(F32, WIDTH)

@@ -1,4 +1,7 @@
-"""Split long tensors into cache-sized tiles, so that a sequence of operations reads memory once."""
+"""Process long tensors in cache-sized tiles, so that a sequence of operations reads memory once.
+
+Tiles can be spread over the cores. Compiled kernels, torch and xxhash release the GIL, so Python threads suffice.
+"""
 
 import os
 import threading
@@ -17,8 +20,15 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.merge.cost import TILE_THREADS
 from torchtitan_diloco.util.runtime import in_background
 
-# JOINED threads
-# Spread tiles over the cores. Compiled kernels, torch and xxhash release the GIL, so Python threads suffice.
+PIECE = 1 << 18
+"""Elements per tile and thread: small enough for the cache, large enough to amortize call overhead.
+
+1 MB of float32. Merging and stepping 50 million values took 14 to 22 % longer with half of it, as long with twice as many (2
+cores with 1 MB of second-level cache each, 32 MB of third).
+"""
+
+Job = tuple[slice, Callable[[], None]]
+"""A range of a tensor, and the function that computes its values on any thread."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -27,90 +37,6 @@ SMALL = 1 << 19
 """Number of values below which starting threads costs more than it saves."""
 
 _STARTING = threading.Lock()
-
-
-def spread(function: Callable[[Item], Result], items: Sequence[Item], numel: int) -> list[Result]:
-    """Return ``function`` of each item, computed on as many threads as torch has. The items cover ``numel`` values.
-
-    Items start in order. After an error no further one starts, and the error is raised when the others have ended.
-    """
-    threads = min(torch.get_num_threads(), TILE_THREADS)
-    if threads == 1 or len(items) < 2 or numel < SMALL:
-        return [function(item) for item in items]
-    pending, results = deque(enumerate(items)), dict[int, Result]()
-
-    @torch.no_grad()
-    def work() -> None:
-        try:
-            while True:
-                try:
-                    i, item = pending.popleft()
-                except IndexError:
-                    return
-                results[i] = function(item)
-        finally:
-            pending.clear()
-
-    workers = [pool_of("tile", threads).submit(work) for _ in range(min(threads, len(items)))]
-    try:
-        wait(workers)
-    finally:  # after KeyboardInterrupt, the caller may reuse the buffers that the workers write
-        pending.clear()
-        wait(workers)
-    for worker in workers:
-        worker.result()
-    return [results[i] for i in range(len(items))]
-
-
-class Turns:
-    """Lets the threads of ``spread`` run one section in the order of their items. Every item must take its turn."""
-
-    def __init__(self) -> None:
-        self._next, self._changed = 0, threading.Condition()
-        self._is_cancelled = False
-
-    @contextmanager
-    def take(self, number: int) -> Iterator[None]:
-        with self._changed:
-            self._changed.wait_for(lambda: self._next == number or self._is_cancelled)
-        yield
-        with self._changed:
-            self._next += 1
-            self._changed.notify_all()
-
-    def cancel(self) -> None:
-        """Wait no longer, because an item has failed."""
-        with self._changed:
-            self._is_cancelled = True
-            self._changed.notify_all()
-
-
-def pool_of(name: str, threads: int) -> ThreadPoolExecutor:
-    """Return this process's pool of that name and size. In each of its threads, torch uses that thread alone."""
-    return _pool(os.getpid(), name, threads)  # threads do not survive a fork
-
-
-@cache
-def _pool(pid: int, name: str, threads: int) -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(threads, name, _use_one_thread, (torch.get_num_threads(),))
-
-
-def _use_one_thread(default: int) -> None:
-    """Limit torch to the calling thread. That also changes the default of new threads, which another thread restores."""
-    with _STARTING:
-        torch.get_num_threads()  # a thread's first call applies the default, and would undo the limit
-        torch.set_num_threads(1)
-        in_background(torch.set_num_threads, default, name="torch-threads").result()
-
-
-# JOINED tiles
-
-PIECE = 1 << 18
-"""Elements per tile and thread: small enough for the cache, large enough to amortize call overhead.
-
-1 MB of float32. Merging and stepping 50 million values took 14 to 22 % longer with half of it, as long with twice as many (2
-cores with 1 MB of second-level cache each, 32 MB of third).
-"""
 
 
 def piece_length() -> int:
@@ -122,10 +48,6 @@ def pieces(whole: slice) -> Iterator[slice]:
     """Split ``whole`` into tiles. The last may be shorter."""
     for start in range(whole.start, whole.stop, piece_length()):
         yield slice(start, min(start + piece_length(), whole.stop))
-
-
-Job = tuple[slice, Callable[[], None]]
-"""A range of a tensor, and the function that computes its values on any thread."""
 
 
 class LazyTiles(Iterator[slice]):
@@ -167,12 +89,8 @@ def regrouped(jobs: Iterable[Job], numel: int) -> list[tuple[slice, list[Callabl
     return [*((slice(start, min(start + PIECE, done)), []) for start in range(0, done, PIECE)), *tiles]
 
 
-# JOINED flat_view
-# Flat sequences that are read in tiles, so that derived values pass through memory once.
-
-
 class Values(Protocol):
-    """A sequence of ``numel`` stored or computed numbers.
+    """A flat sequence of ``numel`` stored or computed numbers. Read in tiles, computed ones pass through memory once.
 
     Attributes:
         spare: An optional ``[numel]`` buffer that the reader may overwrite, including with the values themselves.
@@ -229,15 +147,90 @@ def whole(values: Values) -> torch.Tensor:
     return out
 
 
-# JOINED constants
-# Scalar tensors, which avoid the allocation that a Python number causes in every operation.
+def spread(function: Callable[[Item], Result], items: Sequence[Item], numel: int) -> list[Result]:
+    """Return ``function`` of each item, computed on as many threads as torch has. The items cover ``numel`` values.
+
+    Items start in order. After an error no further one starts, and the error is raised when the others have ended.
+    """
+    threads = min(torch.get_num_threads(), TILE_THREADS)
+    if threads == 1 or len(items) < 2 or numel < SMALL:
+        return [function(item) for item in items]
+    pending = deque(enumerate(items))
+    results = dict[int, Result]()
+
+    @torch.no_grad()
+    def work() -> None:
+        try:
+            while True:
+                try:
+                    i, item = pending.popleft()
+                except IndexError:
+                    return
+                results[i] = function(item)
+        finally:
+            pending.clear()
+
+    workers = [pool_of("tile", threads).submit(work) for _ in range(min(threads, len(items)))]
+    try:
+        wait(workers)
+    finally:  # after KeyboardInterrupt, the caller may reuse the buffers that the workers write
+        pending.clear()
+        wait(workers)
+    for worker in workers:
+        worker.result()
+    return [results[i] for i in range(len(items))]
+
+
+class Turns:
+    """Lets the threads of ``spread`` run one section in the order of their items. Every item must take its turn."""
+
+    def __init__(self) -> None:
+        self._next = 0
+        self._changed = threading.Condition()
+        self._is_cancelled = False
+
+    @contextmanager
+    def take(self, number: int) -> Iterator[None]:
+        with self._changed:
+            self._changed.wait_for(lambda: self._next == number or self._is_cancelled)
+        yield
+        with self._changed:
+            self._next += 1
+            self._changed.notify_all()
+
+    def cancel(self) -> None:
+        """Wait no longer, because an item has failed."""
+        with self._changed:
+            self._is_cancelled = True
+            self._changed.notify_all()
+
+
+def pool_of(name: str, threads: int) -> ThreadPoolExecutor:
+    """Return this process's pool of that name and size. In each of its threads, torch uses that thread alone."""
+    return _pool(os.getpid(), name, threads)  # threads do not survive a fork
+
+
+@cache
+def _pool(pid: int, name: str, threads: int) -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(threads, name, _use_one_thread, (torch.get_num_threads(),))
+
+
+def _use_one_thread(default: int) -> None:
+    """Limit torch to the calling thread. That also changes the default of new threads, which another thread restores."""
+    with _STARTING:
+        torch.get_num_threads()  # a thread's first call applies the default, and would undo the limit
+        torch.set_num_threads(1)
+        in_background(torch.set_num_threads, default, name="torch-threads").result()
 
 
 def int32(value: int, device: torch.device) -> torch.Tensor:
-    """Return a 0-D tensor for int32 operands only; other dtypes would convert it on every call."""
+    """Return a 0-D tensor, which avoids the allocation that a Python number causes in every operation.
+
+    Use it for int32 operands only; other dtypes would convert it on every call.
+    """
     return torch.tensor(value, dtype=torch.int32, device=device)
 
 
 def float32(value: float, device: torch.device) -> torch.Tensor:
-    """Return a 0-D tensor for float32 operands."""
+    """Like ``int32``, for float32 operands."""
     return torch.tensor(value, dtype=torch.float32, device=device)

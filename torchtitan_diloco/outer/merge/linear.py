@@ -3,6 +3,8 @@
 Both rules give a weighted sum of the deltas, so no delta is ever decoded as a whole. RDA first reads the encodings twice, for
 the norms that determine its shares. The bits of the result depend neither on the thread count nor on whether the kernels
 are compiled.
+
+``ConsensusSums`` measures how well the merged deltas agree.
 """
 
 import math
@@ -17,8 +19,6 @@ import torch
 from torchtitan_diloco.outer.codec import Plan
 from torchtitan_diloco.outer.kernels.tiles import spread
 from torchtitan_diloco.outer.merge.rules import NOISE, dot
-
-# JOINED linear
 
 LARGEST = torch.finfo(torch.float32).max
 
@@ -64,7 +64,8 @@ def radial(means: Sequence[Sum]) -> list[Sum]:
     radii = iter(
         _norms([replace(sums[i], payloads=[p], shares=[1.0]) for i in several for p in sums[i].payloads])
     )
-    directions, mean_radii = [], []
+    directions = []
+    mean_radii = []
     for i in several:
         pairs = [(weight, next(radii)) for weight in sums[i].shares]
         directions.append(replace(sums[i], shares=[w / radius if radius else 0.0 for w, radius in pairs]))
@@ -113,12 +114,8 @@ def _without_zero_shares(mean: Sum) -> Sum:
     return replace(mean, payloads=[mean.payloads[k] for k in kept], shares=[mean.shares[k] for k in kept])
 
 
-# JOINED consensus
-# Metrics of the agreement between islands, kept as sums over tensors so that several owners can contribute.
-
-
 class ConsensusSums(NamedTuple):
-    """Additive statistics of the deltas of one or more tensors."""
+    """Metrics of the deltas' agreement, kept as sums over tensors so that several owners can contribute."""
 
     distance_sq: float = 0.0  # mean over the pairs of islands
     cosine: float = 0.0  # weighted by tensor size

@@ -1,4 +1,9 @@
-"""Merge a slot's payloads into one delta, either whole on each island or per slice on the slice's owner."""
+"""Merge a slot's payloads into one delta, either whole on each island or per slice on the slice's owner.
+
+Up to ``FEW`` islands exchange whole b-byte payloads, so each of M islands sends (M - 1) b. With more, each slice's owner
+gathers, merges, re-encodes and broadcasts it, for 2 (M - 1) / M b. The split is fixed for a run, because a delta is
+encoded before the participants are known.
+"""
 
 import math
 import struct
@@ -18,15 +23,12 @@ from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, me
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes
 
-# JOINED slices
-# Split fragments into slices, and assign each slice to the island that merges it.
-#
-# Up to ``FEW`` islands exchange whole b-byte payloads, so each of M islands sends (M - 1) b. With more, each slice's owner
-# gathers, merges, re-encodes and broadcasts it, for 2 (M - 1) / M b. The split is fixed for a run, because a delta is encoded
-# before the participants are known.
-
 FEW = 4
 """Most islands that exchange whole payloads, which takes one quantisation instead of two and few extra bytes."""
+
+DELTA = "delta"
+
+_PACKED_WEIGHT = struct.Struct("<d")
 
 
 def count_for(islands: int) -> int:
@@ -94,11 +96,6 @@ def group_tensors(sizes: Sequence[int], count: int) -> list[list[int]]:
     for i, end in enumerate(accumulate(sizes)):
         groups[(2 * end - sizes[i]) * count // (2 * total + 1)].append(i)
     return groups
-
-
-# JOINED merger
-
-DELTA = "delta"
 
 
 class Segment(NamedTuple):
@@ -317,17 +314,13 @@ class Merger:
         return f"residual.{fragment}[{part.start}:{part.stop}]"
 
 
-# JOINED forwarding
-# An exact result: the islands' payloads and their weights, from which every island computes the mean itself.
-#
-# With a sparse codec, this is a compact form of the union of the islands' entries. Layout, for n contributions in the order of
-# their islands: n payloads, then n weights (little-endian float64).
-
-WEIGHT = struct.Struct("<d")
-
-
 class ForwardingMerger(Merger):
-    """A ``Merger`` that never encodes the mean. Fragments are not sliced, so peers exchange whole payloads."""
+    """A ``Merger`` that never encodes the mean. Fragments are not sliced, so peers exchange whole payloads.
+
+    The result is exact: the islands' payloads and their weights, from which every island computes the mean itself. With a
+    sparse codec, this is a compact form of the union of the islands' entries. Layout, for n contributions in the order of
+    their islands: n payloads, then n weights (little-endian float64).
+    """
 
     def __init__(
         self, codec: Codec, weight: Weight, fragments: Sequence[Fragment], run_id: str, island: int
@@ -338,31 +331,33 @@ class ForwardingMerger(Merger):
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:
         ordered = sorted(contributions, key=lambda c: c.island)
-        weights = bytearray().join(map(WEIGHT.pack, weights_of(ordered, self._weight)))
+        weights = bytearray().join(map(_PACKED_WEIGHT.pack, weights_of(ordered, self._weight)))
         parts = [*(c.payload for c in ordered), torch.frombuffer(weights, dtype=torch.uint8)]
         result = buffer_pool.empty(sum(part.nbytes for part in parts), torch.uint8)
         self._candidates[fragment] = (slot, {})
         return torch.cat(parts, out=result), weights_of(contributions, self._weight)
 
     def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
-        plan, weights = self._plans[fragment], self.weights_in(fragment, payload)
+        plan = self._plans[fragment]
+        weights = self.weights_in(fragment, payload)
         payloads = torch.split(payload, plan.nbytes)[: len(weights)]
         delta = buffer_pool.empty(plan.numel, plan.dtype)
         return Merged(delta, plan.sum_by_pieces(payloads, weights, delta))
 
     def weights_in(self, fragment: int, result: torch.Tensor) -> list[float]:
         """Raises ValueError if the result has an impossible size. An impossible weight becomes NaN, which fails the slot."""
-        start = result.nbytes - self._count(fragment, result.nbytes) * WEIGHT.size
-        weights = WEIGHT.iter_unpack(read_bytes(result, start, result.nbytes))
+        start = result.nbytes - self._count(fragment, result.nbytes) * _PACKED_WEIGHT.size
+        weights = _PACKED_WEIGHT.iter_unpack(read_bytes(result, start, result.nbytes))
         return [weight if 0 <= weight <= 1 else float("nan") for (weight,) in weights]
 
     def segments_of_size(self, fragment: int, slot: int, result: bool, nbytes: int) -> list[Segment]:
-        plan, count = self._plans[fragment], self._count(fragment, nbytes) if result else 1
+        plan = self._plans[fragment]
+        count = self._count(fragment, nbytes) if result else 1
         segments = self.segments(fragment, slot)
         return [s._replace(offset=s.offset + i * plan.nbytes) for i in range(count) for s in segments]
 
     def _count(self, fragment: int, nbytes: int) -> int:
-        each = self._plans[fragment].nbytes + WEIGHT.size
+        each = self._plans[fragment].nbytes + _PACKED_WEIGHT.size
         if nbytes < each or nbytes % each:
             raise ValueError(f"a result of {nbytes} bytes does not consist of contributions of {each} bytes")
         return nbytes // each

@@ -11,8 +11,6 @@ from dataclasses import dataclass
 
 import torch
 
-# JOINED rules
-
 FISHER_FLOOR = 1e-6
 """Added to each Fisher estimate, relative to the mean estimate of the tensor."""
 
@@ -20,6 +18,12 @@ NOISE = 1e-5
 """Relative size below which a singular value or a mean direction counts as float32 rounding error."""
 
 DOT_CHUNK = 1 << 20
+
+GRAM_FLOOR = 1e-3
+"""Relative size below which the Gram matrix, whose eigenvalues are squares, does not resolve a singular value in float32."""
+
+GRAM_ROWS = 256
+"""Rows of the Gram matrix per product: few, to skip most of the upper triangle, but enough for full speed."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -85,65 +89,18 @@ def iso_c(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: Mer
     return torch.mm(u.mul_(s.mean() * (s > NOISE * s[0])), vh)
 
 
-def ties(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
-    """TIES: trim each delta to its largest entries, elect the sign of their sum, and average the entries that agree."""
-    numel = deltas[0].numel()
-    keep = max(1, round(context.ties_density * numel))
-    trimmed = [d * (d.abs() >= d.abs().reshape(-1).kthvalue(numel - keep + 1).values) for d in deltas]
-    sign = weighted_sum(trimmed, weights).sign_()
-    total, votes = torch.zeros_like(sign), torch.zeros_like(sign)
-    for delta, weight in zip(trimmed, weights, strict=True):
-        vote = (delta * sign > 0) * weight
-        total.addcmul_(delta, vote)
-        votes.add_(vote)
-    return total.div_(votes.masked_fill_(votes == 0, 1.0))
-
-
-def dare(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
-    """DARE: drop entries of each delta at random, rescale the rest to stay unbiased, and average."""
-    generator = torch.Generator().manual_seed(
-        context.seed
-    )  # on the CPU, so that all devices drop the same entries
-    total = torch.zeros_like(deltas[0])
-    for delta, weight in zip(deltas, weights, strict=True):
-        kept = torch.rand(delta.shape, generator=generator) >= context.dare_drop
-        total.add_(delta * kept.to(delta.device), alpha=weight / (1 - context.dare_drop))
-    return total
-
-
-def fisher(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
-    """Fisher-weighted mean: sum(w F delta) / sum(w F). Entries without a gradient on any island use the mean."""
-    information = weighted_sum(context.fisher, weights)
-    scale = information.mean().item()
-    if scale < torch.finfo(torch.float32).tiny:
-        return weighted_sum(deltas, weights)
-    total = torch.zeros_like(information)
-    for delta, estimate, weight in zip(deltas, context.fisher, weights, strict=True):
-        total.addcmul_(delta, (estimate / scale).add_(FISHER_FLOOR), value=weight)
-    return total.div_(information.div_(scale).add_(FISHER_FLOOR))
-
-
-# JOINED fast_iso_c
-# Iso-C without an SVD of the whole matrix.
-#
-# For B = U diag(s) V^T with few rows, the small matrix B B^T = U diag(s^2) U^T gives U V^T = U diag(1 / s) U^T B. That takes
-# two matrix products. Applied to blocks of b rows, they cost about 3 b operations per parameter.
-
-FLOOR = 1e-3
-"""Relative size below which the Gram matrix, whose eigenvalues are squares, does not resolve a singular value in float32."""
-
-GRAM_ROWS = 256
-"""Rows of the Gram matrix per product: few, to skip most of the upper triangle, but enough for full speed."""
-
-
 def iso_c_fast(
     deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext
 ) -> torch.Tensor:
     """Iso-C on the fewest equal blocks of the mean's shorter side that have at most ``iso_c_block`` rows or columns.
 
     Correlations between blocks remain. The blocks are therefore drawn at random in each slot, which lowers the loss. The
-    singular values of all blocks are replaced by their common average. Those below ``FLOOR`` times the largest are all scaled
-    by one factor instead, so zero stays zero. Vectors use the mean.
+    singular values of all blocks are replaced by their common average. Those below ``GRAM_FLOOR`` times the largest are all
+    scaled by one factor instead, so zero stays zero. Vectors use the mean.
+
+    No SVD of the whole matrix is needed. For B = U diag(s) V^T with few rows, the small matrix B B^T = U diag(s^2) U^T
+    gives U V^T = U diag(1 / s) U^T B. That takes two matrix products. Applied to blocks of b rows, they cost about 3 b
+    operations per parameter.
     """
     merged = weighted_sum(deltas, weights)
     if merged.ndim < 2 or not merged.numel():
@@ -159,7 +116,7 @@ def iso_c_fast(
     blocks = [merged.index_select(short, index) for index in indices]
     spectra = [_left_singular(block.T if short else block) for block in blocks]
     values = torch.cat([s for s, _ in spectra])
-    floor = FLOOR * values.max()
+    floor = GRAM_FLOOR * values.max()
     average = (values.square() / values.clamp(min=floor)).mean()
     for index, block, (s, u) in zip(indices, blocks, spectra, strict=True):
         whitening = (u * (average / s.clamp(min=floor))) @ u.T
@@ -185,3 +142,40 @@ def _eigh(gram: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
             return values, vectors
     values, vectors = torch.linalg.eigh(gram.double())
     return values.float(), vectors.float()
+
+
+def ties(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """TIES: trim each delta to its largest entries, elect the sign of their sum, and average the entries that agree."""
+    numel = deltas[0].numel()
+    keep = max(1, round(context.ties_density * numel))
+    trimmed = [d * (d.abs() >= d.abs().reshape(-1).kthvalue(numel - keep + 1).values) for d in deltas]
+    sign = weighted_sum(trimmed, weights).sign_()
+    total, votes = torch.zeros_like(sign), torch.zeros_like(sign)
+    for delta, weight in zip(trimmed, weights, strict=True):
+        vote = (delta * sign > 0) * weight
+        total.addcmul_(delta, vote)
+        votes.add_(vote)
+    return total.div_(votes.masked_fill_(votes == 0, 1.0))
+
+
+def dare(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """DARE: drop entries of each delta at random, rescale the rest to stay unbiased, and average."""
+    # The generator is on the CPU, so that all devices drop the same entries.
+    generator = torch.Generator().manual_seed(context.seed)
+    total = torch.zeros_like(deltas[0])
+    for delta, weight in zip(deltas, weights, strict=True):
+        kept = torch.rand(delta.shape, generator=generator) >= context.dare_drop
+        total.add_(delta * kept.to(delta.device), alpha=weight / (1 - context.dare_drop))
+    return total
+
+
+def fisher(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """Fisher-weighted mean: sum(w F delta) / sum(w F). Entries without a gradient on any island use the mean."""
+    information = weighted_sum(context.fisher, weights)
+    scale = information.mean().item()
+    if scale < torch.finfo(torch.float32).tiny:
+        return weighted_sum(deltas, weights)
+    total = torch.zeros_like(information)
+    for delta, estimate, weight in zip(deltas, context.fisher, weights, strict=True):
+        total.addcmul_(delta, (estimate / scale).add_(FISHER_FLOOR), value=weight)
+    return total.div_(information.div_(scale).add_(FISHER_FLOOR))

@@ -43,38 +43,7 @@ from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes
 from torchtitan_diloco.outer.slots import EXP_AVG_SQ, MOMENTS, MomentSchedule
 
-# JOINED parallel
-# Merge several tensors at once, within a memory limit.
-#
-# Matrix products and sums round differently with the number of threads that share them. Each tensor therefore gets one thread,
-# and the result is the same on a machine's one core as on all of them.
-
 T = TypeVar("T")
-
-
-def run_in_order(jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> Iterator[T]:
-    """Run (bytes needed, function) pairs on as many threads as torch has, and yield the results in order.
-
-    The jobs whose results have not been consumed need at most ``memory`` together. A larger job runs alone.
-    """
-    threads = torch.get_num_threads()
-    if threads == 1:
-        yield from (job() for _, job in jobs)
-        return
-    pool = pool_of("merge", threads)
-    pending: deque[tuple[int, Future[T]]] = deque()
-    try:
-        for nbytes, job in jobs:
-            while pending and nbytes + sum(held for held, _ in pending) > memory:
-                yield pending.popleft()[1].result()
-            pending.append((nbytes, pool.submit(job)))
-        while pending:
-            yield pending.popleft()[1].result()
-    finally:  # after an error, the caller may reuse the buffers that the remaining jobs read
-        wait([future for _, future in pending if not future.cancel()])
-
-
-# JOINED tensor_merger
 
 HEADER = struct.Struct("<q5dB15x")
 """The slot, the slice's ``ConsensusSums`` and a bit for each chosen moment, padded to a cache line."""
@@ -138,8 +107,6 @@ class TensorMerger(Merger):
             )
         result, weights = self.own(fragment, slot, range(self._slices), contributions)
         return self.decode(fragment, result), weights
-
-    # ---- layout ----------------------------------------------------------------------------------------------------
 
     def sizes(self, fragment: int, slot: int = 0, chosen: Collection[str] = ()) -> tuple[int, ...]:
         return self._sizes(fragment, self._policy.moments.sent(fragment, slot, chosen))
@@ -244,8 +211,6 @@ class TensorMerger(Merger):
             sum(plan.nbytes for i in group for plan in self._channels(fragment, i, moments, result).values())
             for group in self._groups[fragment]
         )
-
-    # ---- merging ---------------------------------------------------------------------------------------------------
 
     def own(
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
@@ -418,3 +383,28 @@ def _average_moment(
         values = _decoded(plan, each[name])
         total.add_(values.square() if name == EXP_AVG_SQ else values, alpha=weight)
     return total.sqrt_() if name == EXP_AVG_SQ else total
+
+
+def run_in_order(jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> Iterator[T]:
+    """Run (bytes needed, function) pairs on as many threads as torch has, and yield the results in order.
+
+    The jobs whose results have not been consumed need at most ``memory`` together. A larger job runs alone.
+
+    Matrix products and sums round differently with the number of threads that share them. Each job therefore gets one
+    thread, and the result is the same on a machine's one core as on all of them.
+    """
+    threads = torch.get_num_threads()
+    if threads == 1:
+        yield from (job() for _, job in jobs)
+        return
+    pool = pool_of("merge", threads)
+    pending: deque[tuple[int, Future[T]]] = deque()
+    try:
+        for nbytes, job in jobs:
+            while pending and nbytes + sum(held for held, _ in pending) > memory:
+                yield pending.popleft()[1].result()
+            pending.append((nbytes, pool.submit(job)))
+        while pending:
+            yield pending.popleft()[1].result()
+    finally:  # after an error, the caller may reuse the buffers that the remaining jobs read
+        wait([future for _, future in pending if not future.cancel()])

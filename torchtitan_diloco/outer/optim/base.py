@@ -1,4 +1,4 @@
-"""The interface of outer optimizers."""
+"""The interface of outer optimizers, and the plain average that takes their place for buffers (see ``outer.buffers``)."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,7 +17,8 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
 from torchtitan_diloco.outer.optim.schedule import HeaviestDelta, Schedule
 
-# JOINED base
+ROUNDING = 2.0**-18
+"""Bounds the relative rounding error of a weighted float32 mean of up to 63 equal values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,13 +130,6 @@ class OuterOptimizer(ABC):
         self.update(anchor, delta, old, new, scratch, count)
         norms.add_update(anchor, delta, scratch)
         return norms
-
-
-# JOINED average
-# The update of averaged buffers, which takes the place of the outer optimizer's (see ``outer.buffers``).
-
-ROUNDING = 2.0**-18
-"""Bounds the relative rounding error of a weighted float32 mean of up to 63 equal values."""
 
 
 @dataclass(frozen=True, slots=True)

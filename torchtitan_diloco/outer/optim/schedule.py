@@ -1,4 +1,12 @@
-"""Schedule of the outer learning rate."""
+"""The outer step's settings in each slot: the learning-rate schedule, and the adaptive step.
+
+The adaptive step (``semi_sync.outer.adaptive``) follows the contributors of each slot. A weighted mean is no longer than
+its longest delta, so under a fixed outer step an added island lowers the noise but adds no progress. Summing the deltas
+adds progress, but overshoots wherever the islands have made the same correction. The adaptive step applies the mean at
+once, and lets the momentum add the rest of the sum over the following rounds.
+
+It uses only operations that IEEE 754 rounds correctly, because every island repeats the step and must get the same bits.
+"""
 
 import math
 from collections.abc import Sequence
@@ -8,7 +16,12 @@ from typing import NamedTuple
 from torchtitan_diloco.outer.registry import Shape
 from torchtitan_diloco.outer.slots import SlotClock
 
-# JOINED schedule
+SETTING = "semi_sync.outer.adaptive"
+FULL_SUM = 2.0
+"""Up to this effective number of islands, the deltas add up in full. Beyond it, the step grows with its square root."""
+FADE_SETTING = "semi_sync.outer.fade_ratio"
+FADE = 0.2
+"""That setting's default, and the only value before release 0.7.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,23 +43,6 @@ class Schedule:
         done = self.done(slot, spent)
         left = 1.0 - done if self.shape == "linear" else (1.0 + math.cos(math.pi * done)) / 2
         return round(self.least + (1.0 - self.least) * left, 9)
-
-
-# JOINED adaptive
-# The adaptive outer step (``semi_sync.outer.adaptive``), which follows the contributors of each slot.
-#
-# A weighted mean is no longer than its longest delta, so under a fixed outer step an added island lowers the noise but adds
-# no progress. Summing the deltas adds progress, but overshoots wherever the islands have made the same correction. The
-# adaptive step applies the mean at once, and lets the momentum add the rest of the sum over the following rounds.
-#
-# Only operations that IEEE 754 rounds correctly are used, because every island repeats the step and must get the same bits.
-
-SETTING = "semi_sync.outer.adaptive"
-FULL_SUM = 2.0
-"""Up to this effective number of islands, the deltas add up in full. Beyond it, the step grows with its square root."""
-FADE_SETTING = "semi_sync.outer.fade_ratio"
-FADE = 0.2
-"""That setting's default, and the only value before release 0.7.0."""
 
 
 class AdaptedStep(NamedTuple):

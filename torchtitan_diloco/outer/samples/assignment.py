@@ -8,6 +8,9 @@ are too few, the shards of absent members, so it need not wait for its first slo
 ``quorum.select_participants`` counts only one.
 
 If training overlaps with slots, shards are permanent and there is no reserve: see ``lasting_share``.
+
+A loader of the user's has no shards. ``Series`` names its positions, and ``FirstSequence`` shows whether two islands read
+the same data.
 """
 
 import re
@@ -15,12 +18,19 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, TypedDict
 
-# JOINED assignment
-
 RESERVE = 8
+"""One in this many shards stays unassigned."""
 
 Holds = Mapping[str, str]
 """Shards that an island can read, by source: ``{"3f2a...": "0-63"}``; ranges joined by commas."""
+
+UNCOUNTED = "uncounted"
+"""The layout of a series that begins at a loader's saved state, so that only that state leads back to it."""
+_SERIES_STREAM = re.compile(r"loader\.(\d+)\.(\d+)\.(\w+)/\d+")
+
+SETTING = "data.first_sequence"
+RECORDED = "first_sequence"
+"""The key in a model record's settings that keeps the ``FirstSequence`` for later jobs."""
 
 
 def stream(source: str, shard: int) -> str:
@@ -51,7 +61,8 @@ def expand(ranges: str) -> list[int]:
     shards: set[int] = set()
     for part in filter(None, ranges.split(",")):
         first, dash, last = part.partition("-")
-        low, high = int(first), int(last if dash else first)
+        low = int(first)
+        high = int(last if dash else first)
         if not 0 <= low <= high or high - low > 1 << 20:
             raise ValueError(f"{part!r} is not a range of shards")
         shards.update(range(low, high + 1))
@@ -137,19 +148,12 @@ def lasting_share(island: int, holds: Holds, islands: int) -> Share:
     return Share(tuple(stream(source, k) for source, k in shards if k % islands == island), guest=False)
 
 
-# JOINED loader_series
-# Name the positions of loaders that cannot seek, so that the outer state carries them like those of shards.
-#
-# Such a position is the number of sequences that an island has drawn from one part of its loader's data. It is a stream
-# position (see ``data_assignment``), whose source is a *series*.
-
-UNCOUNTED = "uncounted"
-"""The layout of a series that begins at a loader's saved state, so that only that state leads back to it."""
-_NAME = re.compile(r"loader\.(\d+)\.(\d+)\.(\w+)/\d+")
-
-
 class Series(NamedTuple):
     """The batches that one island has drawn since its loader last began.
+
+    A loader that cannot seek has a series as the source of its streams, so that the outer state carries its positions
+    like those of shards. Such a position is the number of sequences that the island has drawn from one part of the
+    loader's data.
 
     Attributes:
         number: Grows whenever the island begins another series. Its highest one is the current one.
@@ -166,7 +170,7 @@ class Series(NamedTuple):
 
 def series_of(name: str) -> Series | None:
     """Return the series of a stream, or None if it belongs to a corpus."""
-    found = _NAME.fullmatch(name)
+    found = _SERIES_STREAM.fullmatch(name)
     return Series(int(found[1]), int(found[2]), found[3]) if found else None
 
 
@@ -181,15 +185,9 @@ def is_counted(positions: Mapping[str, int]) -> bool:
     return any(series and series.layout != UNCOUNTED for series in map(series_of, positions))
 
 
-# JOINED first_sequence
-# The first sequence that an island drew from the user's own loader. It must differ between islands.
-
-SETTING = "data.first_sequence"
-RECORDED = "first_sequence"
-"""The key in a model record's settings that keeps the value for later jobs."""
-
-
 class FirstSequence(TypedDict):
+    """The first sequence that an island drew from the user's own loader. It must differ between islands."""
+
     island: int
     digest: str
     loader_ranks: int
