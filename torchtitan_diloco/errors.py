@@ -1,12 +1,10 @@
-"""Findings, exceptions for user errors and resumable stops, and helpers that inspect an error's causes."""
+"""Findings, exceptions for user errors and resumable stops, and helpers for an error's causes."""
 
 import errno
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar
-
-# JOINED errors
 
 FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing|file write failed|unexpected pos \d+ vs \d+")
 """Messages of torch 2.14.1's zip writer for a failed write, which omit the cause.
@@ -16,11 +14,16 @@ The last one is raised on close after a failed write, whose original error is lo
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 FULL = (*NO_ROOM, errno.EFBIG)
 
-EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_RESUMABLE, EXIT_INTERRUPTED = 0, 1, 2, 75, 130
-
+EXIT_DONE = 0
+EXIT_FAILED = 1
+EXIT_USAGE = 2
+EXIT_RESUMABLE = 75
+EXIT_INTERRUPTED = 130
 
 Severity = Literal["error", "warning", "note"]
 _LEADING_KEY = re.compile(r"[\[-]*(\w+(?:\[\d+\]|\.\w+)+)")
+
+E = TypeVar("E", bound=BaseException)
 
 
 class Finding(str):
@@ -154,12 +157,11 @@ def os_reason(error: OSError) -> str:
 def unwritable(path: Path, error: OSError, setting: str = "job.dump_folder") -> UserError:
     """Build the error for an unwritable run, island or hub folder."""
     if error.errno in FULL:
-        why, remedy = "the disk is full", f"free some space or set {setting} to a writable folder"
+        why = "the disk is full"
+        remedy = f"free some space or set {setting} to a writable folder"
     else:
-        why, remedy = (
-            os_reason(error).lower(),
-            f"make it writable, or set {setting} to another folder",
-        )
+        why = os_reason(error).lower()
+        remedy = f"make it writable, or set {setting} to another folder"
     return UserError(f"{setting}: cannot write {path}: {why}; {remedy}")
 
 
@@ -196,23 +198,16 @@ def causes(error: BaseException) -> Iterator[BaseException]:
         seen.add(id(cause))
         yield cause
         failures = getattr(cause, "failures", {})
-        ahead += (
-            [f[0] for f in failures.values() if isinstance(f, tuple)] if isinstance(failures, dict) else []
-        )
+        if isinstance(failures, dict):
+            ahead += [failure[0] for failure in failures.values() if isinstance(failure, tuple)]
         ahead += [e for e in (cause.__cause__, cause.__context__) if e is not None]
-
-
-# JOINED tracebacks
-# Keep handled exceptions from holding transfer buffers while the garbage collector is off.
-
-E = TypeVar("E", bound=BaseException)
 
 
 def drop_tracebacks(error: E) -> E:
     """Remove the tracebacks of an expected error and of its causes, and return the error.
 
     An exception stored in a future or a local variable forms a reference cycle with its traceback. The cycle keeps the
-    variables of every calling frame alive, and TorchTitan disables automatic garbage collection.
+    variables of every calling frame alive, including transfer buffers, and TorchTitan disables automatic garbage collection.
     """
     for cause in causes(error):
         cause.__traceback__ = None

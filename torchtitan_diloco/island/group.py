@@ -17,99 +17,15 @@ from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
-# JOINED rank_heartbeat
-# Heartbeats that let the gateway detect a stalled rank of its island.
-#
-# A stopped process or dead node blocks the other ranks in their next collective, which takes minutes to time out.
-
-BEAT_S = 0.25
-RANKS_A_SECOND = 1000  # limit on writes; larger islands use a longer interval
-MISSED = 3  # missed heartbeats after which a rank counts as stalled
-LEFT = "left"
-
-
-class RankHeartbeat:
-    """Each rank increments a counter in the rendezvous store, and the gateway reads the counters.
-
-    Uses its own threads and connections, since the others may be blocked in a collective. Starts before the first collective.
-    """
-
-    def __init__(self, rank: int, size: int, store: dist.Store) -> None:
-        self._rank, self._store = rank, store
-        self._keys = [f"diloco/heartbeat/{other}" for other in range(size)]
-        self._beat_s = max(BEAT_S, size / RANKS_A_SECOND)
-        self._heard = time.monotonic()  # last heartbeat of the rank that has been silent longest
-        self._over = threading.Event()
-        store.set(self._keys[rank], "0")
-
-    def start(self) -> None:
-        loop = self._read if self._rank == 0 else self._write
-        self._thread = start_thread("rank-heartbeat", loop, on_failure=self._give_up)
-
-    def awake(self) -> bool:
-        """Return whether no rank has stalled. Gateway only."""
-        return time.monotonic() - self._heard < MISSED * self._beat_s
-
-    def leave(self) -> None:
-        """Mark this rank as exiting, so that it does not count as stalled."""
-        self._over.set()
-        self._thread.join(2.0)
-        self._mark_left()
-
-    def _give_up(self, error: BaseException) -> None:
-        """Stop judging this rank, or all ranks on the gateway. Otherwise peers would evict a healthy island."""
-        self._heard = float("inf")
-        self._mark_left()
-        report_only(error)
-
-    def _mark_left(self) -> None:
-        with suppress(RuntimeError):
-            self._store.set(self._keys[self._rank], LEFT)
-
-    def _write(self) -> None:
-        beats = 0
-        while not self._over.wait(self._beat_s):
-            beats += 1
-            with suppress(RuntimeError):
-                self._store.set(self._keys[self._rank], str(beats))
-
-    def _read(self) -> None:
-        previous, heard = [b""] * len(self._keys), [self._heard] * len(self._keys)
-        while not self._over.wait(self._beat_s):
-            try:
-                words = self._store.multi_get(self._keys)
-            except RuntimeError as error:  # liveness is unknown, and torchrun is about to stop the island
-                logger.debug("the rendezvous store is not responding: %s", error)
-                words = previous
-                heard = [time.monotonic()] * len(heard)
-            now = time.monotonic()
-            for rank, word in enumerate(words):
-                if rank == self._rank or word != previous[rank] or word == LEFT.encode():
-                    heard[rank] = now
-            previous, was = words, self.awake()
-            self._heard = min(heard)
-            if was and not self.awake():
-                logger.warning("rank %d of this island has stalled", heard.index(self._heard))
-
-
-def start_heartbeat(rank: int, size: int) -> RankHeartbeat | None:
-    """Start the heartbeat if the ranks were launched with torchrun's environment."""
-    host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT")
-    if size == 1 or not (host and port):
-        return None
-    heartbeat = RankHeartbeat(
-        rank, size, dist.TCPStore(host, int(port), is_master=False, timeout=timedelta(seconds=30))
-    )
-    heartbeat.start()
-    return heartbeat
-
-
-# JOINED group
-
 GATEWAY = 0
 """The first, and by default the only, gateway. It runs the protocol with other islands."""
 
-SMALL = 4096  # bytes
+SMALL = 4096  # bytes of a broadcast that takes one message
+
+BEAT_S = 0.25  # interval between heartbeats
+RANKS_A_SECOND = 1000  # limit on their number; larger islands use a longer interval
+MISSED = 3  # missed heartbeats after which a rank counts as stalled
+LEFT = "left"
 
 
 class Channel(NamedTuple):
@@ -119,13 +35,13 @@ class Channel(NamedTuple):
     rank: int
     tag: int = 0
 
-    def send(self, tensor: torch.Tensor, peer: int) -> Any:
+    def send(self, tensor: torch.Tensor, peer: int) -> dist.Work:
         return self.group.send([tensor], peer, self.tag)
 
-    def receive(self, tensor: torch.Tensor, peer: int) -> Any:
+    def receive(self, tensor: torch.Tensor, peer: int) -> dist.Work:
         return self.group.recv([tensor], peer, self.tag)
 
-    def send_bytes(self, message: bytes, peer: int) -> list[Any]:
+    def send_bytes(self, message: bytes, peer: int) -> list[dist.Work]:
         """Start to send a message of any length, and return the transfers to wait for."""
         body = torch.frombuffer(bytearray(message), dtype=torch.uint8)
         return [self.send(torch.tensor([len(body)]), peer), self.send(body, peer)]
@@ -153,7 +69,7 @@ class IslandGroup:
         distributed = dist.is_available() and dist.is_initialized()
         self.rank = dist.get_rank() if distributed else 0
         self.size = dist.get_world_size() if distributed else 1
-        self._heartbeat = start_heartbeat(self.rank, self.size)
+        self._heartbeat = _start_heartbeat(self.rank, self.size)
         self._group: Any = None  # torch's stubs give new_group a union that its own collectives refuse
         if self.size > 1:
             self._group = dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
@@ -174,12 +90,12 @@ class IslandGroup:
     def any(self, flag: bool) -> bool:
         """Whether the flag is set on some rank. All ranks must call it."""
         for source, target in self._rounds():
-            heard = torch.empty(1, dtype=torch.bool)
-            receiving = self.channel.receive(heard, source)
+            received = torch.empty(1, dtype=torch.bool)
+            receiving = self.channel.receive(received, source)
             sending = self.channel.send(torch.tensor([bool(flag)]), target)
             receiving.wait()
             sending.wait()
-            flag = flag or bool(heard)
+            flag = flag or bool(received)
         return bool(flag)
 
     def _rounds(self) -> Iterator[tuple[int, int]]:
@@ -237,3 +153,82 @@ class IslandGroup:
         if self._group is not None:
             dist.destroy_process_group(self._group)
             self._group = None
+
+
+class RankHeartbeat:
+    """Lets the gateway detect a stalled rank, from a counter that each rank increments in the rendezvous store.
+
+    A stopped process or dead node blocks the other ranks in their next collective, which takes minutes to time out. The
+    heartbeat therefore has its own threads and connections, and starts before the first collective.
+    """
+
+    def __init__(self, rank: int, size: int, store: dist.Store) -> None:
+        self._rank = rank
+        self._store = store
+        self._keys = [f"diloco/heartbeat/{other}" for other in range(size)]
+        self._interval_s = max(BEAT_S, size / RANKS_A_SECOND)
+        self._oldest_seen_at = time.monotonic()  # last heartbeat of the rank that has been silent longest
+        self._over = threading.Event()
+        store.set(self._keys[rank], "0")
+
+    def start(self) -> None:
+        loop = self._read if self._rank == 0 else self._write
+        self._thread = start_thread("rank-heartbeat", loop, on_failure=self._give_up)
+
+    def awake(self) -> bool:
+        """Return whether no rank has stalled. Gateway only."""
+        return time.monotonic() - self._oldest_seen_at < MISSED * self._interval_s
+
+    def leave(self) -> None:
+        """Mark this rank as exiting, so that it does not count as stalled."""
+        self._over.set()
+        self._thread.join(2.0)
+        self._publish(LEFT)
+
+    def _give_up(self, error: BaseException) -> None:
+        """Stop judging this rank, or all ranks on the gateway. Otherwise peers would evict a healthy island."""
+        self._oldest_seen_at = float("inf")
+        self._publish(LEFT)
+        report_only(error)
+
+    def _publish(self, counter: str) -> None:
+        with suppress(RuntimeError):  # the store is gone, and torchrun is about to stop the island
+            self._store.set(self._keys[self._rank], counter)
+
+    def _write(self) -> None:
+        count = 0
+        while not self._over.wait(self._interval_s):
+            count += 1
+            self._publish(str(count))
+
+    def _read(self) -> None:
+        previous = [b""] * len(self._keys)
+        seen_at = [self._oldest_seen_at] * len(self._keys)
+        while not self._over.wait(self._interval_s):
+            try:
+                counters = self._store.multi_get(self._keys)
+            except RuntimeError as error:  # liveness is unknown, and torchrun is about to stop the island
+                logger.debug("the rendezvous store is not responding: %s", error)
+                counters = previous
+                seen_at = [time.monotonic()] * len(seen_at)
+            now = time.monotonic()
+            for rank, counter in enumerate(counters):
+                if rank == self._rank or counter != previous[rank] or counter == LEFT.encode():
+                    seen_at[rank] = now
+            previous = counters
+            was_awake = self.awake()
+            self._oldest_seen_at = min(seen_at)
+            if was_awake and not self.awake():
+                logger.warning("rank %d of this island has stalled", seen_at.index(self._oldest_seen_at))
+
+
+def _start_heartbeat(rank: int, size: int) -> RankHeartbeat | None:
+    """Start the heartbeat if the ranks were launched with torchrun's environment."""
+    host = os.environ.get("MASTER_ADDR")
+    port = os.environ.get("MASTER_PORT")
+    if size == 1 or not (host and port):
+        return None
+    store = dist.TCPStore(host, int(port), is_master=False, timeout=timedelta(seconds=30))
+    heartbeat = RankHeartbeat(rank, size, store)
+    heartbeat.start()
+    return heartbeat

@@ -1,4 +1,8 @@
-"""``torch.optim.Muon`` for sharded matrices and stacked experts."""
+"""``torch.optim.Muon`` for sharded matrices and stacked experts.
+
+Each matrix is gathered on one owner rank and orthogonalized there. That works for FSDP, HSDP, tensor and expert
+parallelism alike, because each rank only states which box it holds.
+"""
 
 import logging
 from collections import defaultdict
@@ -21,39 +25,10 @@ from torchtitan_diloco.outer.fragments import LAYER
 
 logger = logging.getLogger(__name__)
 
-# JOINED bfloat16
-# Products of bfloat16 matrices on a CPU without bfloat16 instructions, where PyTorch's are 10 to 25 times slower.
+_subgroups: dict[tuple[dist.ProcessGroup | None, tuple[int, ...]], Any] = {}
+"""(default process group, ranks) -> their process group."""
 
 _PRODUCTS = frozenset({"matmul", "__matmul__", "mm", "bmm", "addmm", "baddbmm"})
-
-
-@cache
-def cpu_has_bfloat16() -> bool:
-    return torch.backends.mkldnn.is_available() and bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
-
-
-class Float32Products(TorchFunctionMode):
-    """Multiplies bfloat16 matrices on the CPU in float32, and rounds the result.
-
-    The bfloat16 kernels also accumulate in float32, so the results differ only by the order of the sums.
-    """
-
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        if func.__name__ in _PRODUCTS and args and all(map(_is_cpu_bfloat16, args)):
-            return func(*(matrix.float() for matrix in args), **(kwargs or {})).bfloat16()
-        return func(*args, **(kwargs or {}))
-
-
-def _is_cpu_bfloat16(value: Any) -> bool:
-    return isinstance(value, torch.Tensor) and value.is_cpu and value.dtype == torch.bfloat16
-
-
-# JOINED matrix_owners
-# Apply a function to whole matrices that are sharded over ranks, each on one owner rank.
-#
-# Works for FSDP, HSDP, tensor and expert parallelism alike, because each rank only states which box it holds.
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +67,8 @@ class MatrixOwners:
     def __init__(
         self, tensors: Sequence[torch.Tensor], group: dist.ProcessGroup | None, dtype: torch.dtype
     ) -> None:
-        self._group, self._dtype = group, dtype
+        self._group = group
+        self._dtype = dtype
         self._rank, self._size = (0, 1) if group is None else (group.rank(), group.size())
         # With CPU offload the shards are on the host, but the group carries device tensors.
         mesh = getattr(tensors[0], "device_mesh", None)
@@ -178,10 +154,32 @@ def _schedule(matrices: list[Matrix]) -> list[dict[int, _Assignment]]:
     return [*rounds.values()]
 
 
-# JOINED muon
+@cache
+def cpu_has_bfloat16() -> bool:
+    return torch.backends.mkldnn.is_available() and bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
 
-_subgroups: dict[tuple[Any, tuple[int, ...]], Any] = {}
-"""(default process group, ranks) -> their process group."""
+
+class Float32Products(TorchFunctionMode):
+    """Multiplies bfloat16 matrices on the CPU in float32, and rounds the result.
+
+    Without bfloat16 instructions, PyTorch's own products are 10 to 25 times slower. They also accumulate in float32, so the
+    results differ only by the order of the sums.
+    """
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        if func.__name__ in _PRODUCTS and args and all(map(_is_cpu_bfloat16, args)):
+            return func(*(matrix.float() for matrix in args), **(kwargs or {})).bfloat16()
+        return func(*args, **(kwargs or {}))
+
+
+def _is_cpu_bfloat16(value: object) -> bool:
+    return isinstance(value, torch.Tensor) and value.is_cpu and value.dtype == torch.bfloat16
 
 
 class Muon(torch.optim.Muon):
@@ -198,7 +196,7 @@ class Muon(torch.optim.Muon):
         for group in params if isinstance(params[0], dict) else [{"params": params}]:
             self.add_param_group(group)
         self._plans: dict[tuple[int, ...], list[tuple[list[torch.Tensor], MatrixOwners]]] = {}
-        self._products: Callable[[], AbstractContextManager[Any]] = nullcontext
+        self._products: Callable[[], AbstractContextManager[object]] = nullcontext
 
     def emulate_bfloat16(self) -> None:
         """Orthogonalize with `Float32Products`."""
@@ -227,7 +225,8 @@ class Muon(torch.optim.Muon):
         return [shard]
 
     def _update(self, group: dict[str, Any], parameters: list[torch.Tensor], owners: MatrixOwners) -> None:
-        lr, momentum = float(group["lr"]), group["momentum"]
+        lr = float(group["lr"])
+        momentum = group["momentum"]
         for parameter in parameters:
             if "momentum_buffer" not in self.state[parameter]:
                 self.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
@@ -241,7 +240,8 @@ class Muon(torch.optim.Muon):
         )
 
         def direction(matrix: Matrix) -> torch.Tensor:
-            gradient, buffer = gradients[matrix.tensor][matrix.index], buffers[matrix.tensor][matrix.index]
+            gradient = gradients[matrix.tensor][matrix.index]
+            buffer = buffers[matrix.tensor][matrix.index]
             return gradient.lerp(buffer, momentum) if group["nesterov"] else buffer
 
         def orthogonalized(whole: torch.Tensor) -> torch.Tensor:
@@ -311,15 +311,11 @@ def _plan(
     shared: dict[tuple[int, ...], list[torch.Tensor]] = defaultdict(list)
     for parameter in parameters:
         shared[_ranks_of(parameter)].append(parameter)
-    return [
-        (
-            members,
-            MatrixOwners(
-                [part for member in members for part in matrices(member)], _group_of(ranks), torch.bfloat16
-            ),
-        )
-        for ranks, members in shared.items()
-    ]
+    plan = []
+    for ranks, members in shared.items():
+        tensors = [part for member in members for part in matrices(member)]
+        plan.append((members, MatrixOwners(tensors, _group_of(ranks), torch.bfloat16)))
+    return plan
 
 
 def create_stage_groups(optimizers: Iterable[torch.optim.Optimizer], island: IslandGroup) -> None:

@@ -2,7 +2,8 @@
 
 Works for whatever layout the trainer chose (FSDP2, HSDP, TP, PP, together or alone, and one rank), because each rank
 merely states which box of which tensor it holds. Names are canonical (see `island.tensors`), so that islands may differ in
-activation checkpointing, in parallelism and in their TorchTitan version.
+activation checkpointing, in parallelism and in their TorchTitan version. Frozen parameters are neither trained nor
+exchanged.
 """
 
 import hashlib
@@ -31,37 +32,11 @@ from torchtitan_diloco.store import commit_marker
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.outer_state import State
 
-# JOINED device_copies
-# Keep the fragments that are being exchanged on the device, so that a rebase need not upload them again.
-
 MAX_FRAGMENTS = 2
 """A result normally arrives before the second next fragment is sent."""
 
-
-class DeviceCopies:
-    """Device copies of host shards, for at most ``MAX_FRAGMENTS`` fragments and half of the model's ``numel``."""
-
-    def __init__(self, numel: int) -> None:
-        self._max_numel = numel // 2
-        self._copies: dict[Fragment, tuple[Shards, Shards]] = {}  # on the host, on the device
-
-    def keep(self, fragment: Fragment, host: Shards, copy: Callable[[], Shards]) -> None:
-        """Keep ``copy()``, which has the values of ``host``, if there is room. Replaces the fragment's earlier copy."""
-        self.discard(fragment)
-        numel = fragment.numel + sum(kept.numel for kept in self._copies)
-        if len(self._copies) < MAX_FRAGMENTS and numel <= self._max_numel:
-            self._copies[fragment] = host, copy()
-
-    def take(self, fragment: Fragment, host: Shards) -> Shards:
-        """Release the fragment's copy. Return it if it was made for ``host``, and ``host`` otherwise."""
-        source, copy = self._copies.pop(fragment, (host, host))
-        return copy if source is host else host
-
-    def discard(self, fragment: Fragment) -> None:
-        self._copies.pop(fragment, None)
-
-
-# JOINED parameters
+MARK = "without_frozen"
+"""Key in a checkpoint's outer.json if its outer state omits frozen parameters."""
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -81,8 +56,57 @@ def local_part(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach()
 
 
+@dataclass(frozen=True, slots=True)
+class Shard:
+    """One rank's part of a piece, as a box in the piece and a box in the rank's local tensor."""
+
+    piece: Piece
+    inside: Box
+    of_local: Box
+
+
+Held = tuple[Shard, torch.Tensor]
+
+
+def cut(buffer: torch.Tensor, shards: list[Shard]) -> Iterator[Held]:
+    """Split a flat buffer into one view per shard."""
+    offset = 0
+    for shard in shards:
+        yield shard, buffer[offset : offset + shard.inside.numel].view(shard.inside.shape)
+        offset += shard.inside.numel
+
+
+class DeviceCopies:
+    """Keeps the fragments that are being exchanged on the device, so that a rebase need not upload them again.
+
+    It holds at most ``MAX_FRAGMENTS`` fragments and half of the model's ``numel``.
+    """
+
+    def __init__(self, numel: int) -> None:
+        self._max_numel = numel // 2
+        self._copies: dict[Fragment, tuple[Shards, Shards]] = {}  # on the host, on the device
+
+    def keep(self, fragment: Fragment, host: Shards, copy: Callable[[], Shards]) -> None:
+        """Keep ``copy()``, which has the values of ``host``, within the limits. Replaces the fragment's earlier copy."""
+        self.discard(fragment)
+        numel = fragment.numel + sum(kept.numel for kept in self._copies)
+        if len(self._copies) < MAX_FRAGMENTS and numel <= self._max_numel:
+            self._copies[fragment] = host, copy()
+
+    def take(self, fragment: Fragment, host: Shards) -> Shards:
+        """Release the fragment's copy. Return it if it was made for ``host``, and ``host`` otherwise."""
+        source, copy = self._copies.pop(fragment, (host, host))
+        return copy if source is host else host
+
+    def discard(self, fragment: Fragment) -> None:
+        self._copies.pop(fragment, None)
+
+
 class IslandParameters:
     """Gather and scatter of the exchanged tensors of one island. All ranks call each method together.
+
+    ``stage``, ``stage_for_rebase``, ``load`` and ``rebase`` copy between the model and host memory, without communication.
+    ``gather`` and ``distribute`` copy between host memory and the gateways, from any thread with its own channel.
 
     Raises UserError, on every rank, when the ranks' shards do not cover each tensor exactly once, or when torch
     cannot determine which part of a tensor a shard is (a layout that is not supported).
@@ -105,9 +129,11 @@ class IslandParameters:
         model_parts = list(model_parts)
         self._sharded = modules_of_type(model_parts, FSDPModule)
         self._local: dict[str, CanonicalTensor] = {}
-        problems, holdings = [], {}
+        problems = []
+        holdings = {}
         for canonical in canonical_layout(model_parts):
-            name, tensor = canonical.name, canonical.of(canonical.source)
+            name = canonical.name
+            tensor = canonical.of(canonical.source)
             if name in self._local:
                 problems.append(f"two tensors are called {name}")
             self._local[name] = canonical
@@ -118,7 +144,8 @@ class IslandParameters:
         reports: list[Report] = group.all_gather(Report.of(holdings, problems))
         layout = Layout.of(reports)
         if layout.problems:
-            shown, more = layout.problems[:3], len(layout.problems) - 3
+            shown = layout.problems[:3]
+            more = len(layout.problems) - 3
             raise UserError(
                 f"parallelism: {'; '.join(shown)}{f'; and {more} more' if more > 0 else ''}: this layout cannot be "
                 "exchanged with other islands; change the parallelism degrees of this island"
@@ -179,8 +206,6 @@ class IslandParameters:
         """
         self.load(fragment, self.distribute(fragment, flat), alpha)
 
-    # ---- between the model and host memory, without communication --------------------------------------------------
-
     def stage(self, fragment: Fragment, only_sent: bool = False) -> Shards:
         """Copy this rank's shards to float32 host memory. ``only_sent`` omits replicas of a lower rank's shards."""
         staged = self._allocate(self._shards(fragment, self.group.rank, only_sent))
@@ -191,7 +216,7 @@ class IslandParameters:
         return {shard.piece: values for shard, values in staged}
 
     def stage_for_rebase(self, fragment: Fragment) -> Shards:
-        """Like ``stage``, for values that will be ``rebase``'s ``old``. They also stay on the device if there is room."""
+        """Like ``stage``, for values that will be ``rebase``'s ``old``. They also stay in ``DeviceCopies`` if they fit."""
         staged = self.stage(fragment)
         if self._staging.staged:
             shards = self._shards(fragment, self.group.rank)
@@ -228,8 +253,6 @@ class IslandParameters:
                 else:
                     held.copy_(values.sub_(before.to(held.dtype)).add_(base))
                 self._move_masters(shard)
-
-    # ---- between host memory and the gateways, from any thread with its own channel --------------------------------
 
     def gather(
         self,
@@ -270,23 +293,24 @@ class IslandParameters:
             self._routes[key] = Route(fragment, parts, self.group.rank, self.group.size, boxes_of)
         return self._routes[key]
 
-    def _allocate(self, shards: list["Shard"]) -> list["Held"]:
+    def _allocate(self, shards: list[Shard]) -> list[Held]:
         return list(cut(self._staging.allocate(sum(shard.inside.numel for shard in shards)), shards))
 
     def _reshard(self) -> None:
         for module in self._sharded:
             module.reshard()  # FSDP would otherwise reuse unsharded copies left by an evaluation
 
-    def _held(self, shard: "Shard") -> torch.Tensor:
+    def _held(self, shard: Shard) -> torch.Tensor:
         """Return a local shard as a view of the trained tensor."""
         return self._view(shard, self._local[shard.piece.spec.name].source)
 
-    def _view(self, shard: "Shard", tensor: torch.Tensor) -> torch.Tensor:
+    def _view(self, shard: Shard, tensor: torch.Tensor) -> torch.Tensor:
         """Return a shard's rows of a parameter, or of one of its moments, shaped as by `CanonicalTensor.view`."""
-        view, box = self._local[shard.piece.spec.name].view(tensor), shard.of_local
+        view = self._local[shard.piece.spec.name].view(tensor)
+        box = shard.of_local
         return view.narrow(0, box.offset[0], box.shape[0]) if box.shape else view
 
-    def _put(self, wanted: Iterable["Held"], alpha: float) -> None:
+    def _put(self, wanted: Iterable[Held], alpha: float) -> None:
         with self._staging.pushing():
             for shard, values in wanted:
                 held = self._held(shard)
@@ -297,10 +321,10 @@ class IslandParameters:
                 held.copy_(values, non_blocking=True)
                 self._move_masters(shard)
 
-    def _move_masters(self, shard: "Shard") -> None:
+    def _move_masters(self, shard: Shard) -> None:
         self.masters.follow(self._local[shard.piece.spec.name].source, partial(self._view, shard))
 
-    def _shards(self, fragment: Fragment, rank: int, only_sent: bool = False) -> list["Shard"]:
+    def _shards(self, fragment: Fragment, rank: int, only_sent: bool = False) -> list[Shard]:
         """Return a rank's shards of a fragment, in piece order."""
         key = (fragment, rank, only_sent)
         if (known := self._shards_of.get(key)) is not None:
@@ -317,33 +341,6 @@ class IslandParameters:
                 shards.append(Shard(piece, part.within(piece.start), part.relative_to(box)))
         self._shards_of[key] = shards
         return shards
-
-
-@dataclass(frozen=True, slots=True)
-class Shard:
-    """One rank's part of a piece, as a box in the piece and a box in the rank's local tensor."""
-
-    piece: Piece
-    inside: Box
-    of_local: Box
-
-
-Held = tuple[Shard, torch.Tensor]
-
-
-def cut(buffer: torch.Tensor, shards: list[Shard]) -> Iterator[Held]:
-    """Split a flat buffer into one view per shard."""
-    offset = 0
-    for shard in shards:
-        yield shard, buffer[offset : offset + shard.inside.numel].view(shard.inside.shape)
-        offset += shard.inside.numel
-
-
-# JOINED frozen
-# Frozen parameters, which islands neither train nor exchange.
-
-MARK = "without_frozen"
-"""Key in a checkpoint's outer.json if its outer state omits frozen parameters."""
 
 
 def freeze(

@@ -1,6 +1,7 @@
-"""Map tensor shards to ranks and verify that they cover each tensor exactly once.
+"""Map tensor shards to ranks, and move a fragment between those shards and the flat parts that the gateways hold.
 
-Uses only integer geometry, so it is testable without a process group and fast for a thousand ranks.
+The check that the shards cover each tensor exactly once uses only integer geometry, so it is testable without a process
+group and fast for a thousand ranks.
 """
 
 import math
@@ -8,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import add
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -20,7 +21,13 @@ from torchtitan_diloco.island.group import Channel
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.sharded import Extent
 
-# JOINED sharding
+WINDOW = 64 << 20
+"""Bytes that a gateway copies ahead for shards that are not contiguous in its part, as under tensor parallelism."""
+
+Shards = dict[Piece, torch.Tensor]
+"""One rank's values of a fragment, in host memory."""
+TensorList = tuple[tuple[str, tuple[int, ...], torch.dtype], ...]
+"""The name, global shape and dtype of each tensor of a rank."""
 
 
 class UnsupportedLayout(Exception):
@@ -42,7 +49,8 @@ class Box:
         """The part of this box in rows ``start : stop`` of the whole tensor; None when there is none."""
         if not self.shape:
             return self
-        first, last = max(start, self.offset[0]), min(stop, self.offset[0] + self.shape[0])
+        first = max(start, self.offset[0])
+        last = min(stop, self.offset[0] + self.shape[0])
         if first >= last:
             return None
         return Box((first, *self.offset[1:]), (last - first, *self.shape[1:]))
@@ -125,11 +133,10 @@ Holdings = Mapping[str, tuple[tuple[int, ...], torch.dtype, Box]]
 class Report:
     """Compact description of one rank's tensors, for the all-gather.
 
-    ``tensors`` lists (name, global shape, dtype). ``boxes`` is 1-D int64 with each tensor's offset, then its shape.
-    ``problems`` lists error messages.
+    ``boxes`` is 1-D int64 with each tensor's offset, then its shape. ``problems`` lists error messages.
     """
 
-    tensors: tuple[tuple[str, tuple[int, ...], torch.dtype], ...]
+    tensors: TensorList
     boxes: np.ndarray
     problems: tuple[str, ...] = ()
 
@@ -141,10 +148,12 @@ class Report:
 
     def box_table(self) -> dict[str, Box]:
         """The boxes by name."""
-        table, column = {}, 0
+        table = {}
+        column = 0
         for name, shape, _ in self.tensors:
             dims = len(shape)
-            offset, extent = self.boxes[column : column + dims], self.boxes[column + dims : column + 2 * dims]
+            offset = self.boxes[column : column + dims]
+            extent = self.boxes[column + dims : column + 2 * dims]
             table[name] = Box(tuple(offset.tolist()), tuple(extent.tolist()))
             column += 2 * dims
         return table
@@ -192,11 +201,9 @@ class Layout:
         return cls(specs, () if problems else tuple(map(frozenset, senders)), tuple(problems))
 
 
-def _group_by_stage(
-    reports: Sequence[Report],
-) -> Iterator[tuple[np.ndarray, np.ndarray, tuple[tuple[str, tuple[int, ...], torch.dtype], ...]]]:
+def _group_by_stage(reports: Sequence[Report]) -> Iterator[tuple[np.ndarray, np.ndarray, TensorList]]:
     """(ranks, their boxes stacked, tensors) for each set of ranks that hold the same tensors (a pipeline stage)."""
-    groups: dict[tuple[tuple[str, tuple[int, ...], torch.dtype], ...], list[int]] = {}
+    groups: dict[TensorList, list[int]] = {}
     for rank, report in enumerate(reports):
         groups.setdefault(report.tensors, []).append(rank)
     for tensors, ranks in groups.items():
@@ -226,7 +233,8 @@ def tiles(shape: Sequence[int], boxes: np.ndarray) -> bool:
     dims = len(shape)
     if math.prod(shape) == 0 or dims == 0 or len(boxes) == 0:
         return len(boxes) == (math.prod(shape) > 0)
-    start, stop = boxes[:, :dims], boxes[:, :dims] + boxes[:, dims:]
+    start = boxes[:, :dims]
+    stop = boxes[:, :dims] + boxes[:, dims:]
     if (start < 0).any() or (stop > np.array(shape)).any():
         return False
     whole = np.array([[0] * dims + list(shape)], dtype=np.int64)
@@ -246,16 +254,6 @@ def _corners(shape: Sequence[int], boxes: np.ndarray) -> tuple[np.ndarray, np.nd
         places = (places[:, :, None] * (shape[dim] + 1) + ends[:, None, :]).reshape(len(boxes), -1)
         signs = (signs[:, :, None] * np.array([1.0, -1.0])).reshape(len(boxes), -1)
     return places.ravel(), signs.ravel()
-
-
-# JOINED routing
-# Move a fragment between the ranks' shards and the flat parts that the gateways hold.
-
-Shards = dict[Piece, torch.Tensor]
-"""One rank's values of a fragment, in host memory."""
-
-WINDOW = 64 << 20
-"""Bytes that a gateway copies ahead for shards that are not contiguous in its part, as under tensor parallelism."""
 
 
 class Block(NamedTuple):
@@ -288,10 +286,10 @@ class Route:
             boxes = {peer: boxes_of(peer) for peer in (range(ranks) if part.rank == rank else [rank])}
             for block in _blocks(fragment, part):
                 for peer, held in boxes.items():
-                    if (
-                        block.piece not in held
-                        or not (common := block.box.intersection(held[block.piece])).numel
-                    ):
+                    if block.piece not in held:
+                        continue
+                    common = block.box.intersection(held[block.piece])
+                    if not common.numel:
                         continue
                     if peer == rank:
                         self._with_gateways.append(
@@ -331,7 +329,7 @@ class _Message:
         self._buffer = view.contiguous()
         self.copied = 0 if self._buffer is view else view.nbytes
         self._target = view if self.copied and not send else None
-        self._work: Any = (channel.send if send else channel.receive)(self._buffer, peer)
+        self._work = (channel.send if send else channel.receive)(self._buffer, peer)
 
     def wait(self) -> None:
         self._work.wait()
@@ -342,7 +340,8 @@ class _Message:
 def _blocks(fragment: Fragment, part: Extent) -> Iterator[Block]:
     at = 0
     for piece in fragment.pieces:
-        start, stop = max(part.start - piece.offset, 0), min(part.stop - piece.offset, piece.numel)
+        start = max(part.start - piece.offset, 0)
+        stop = min(part.stop - piece.offset, piece.numel)
         for box in boxes_of_range(piece.shape, start, stop):
             yield Block(piece, box, slice(at, at + box.numel))
             at += box.numel

@@ -1,4 +1,4 @@
-"""Pinned host memory, for full-bandwidth device transfers that overlap with training."""
+"""Stage device tensors in pinned host memory, for fast transfers and saves that overlap with training."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,8 +10,6 @@ from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 from torch.distributed.tensor import DTensor
 
 from torchtitan_diloco.outer.kernels import buffer_pool
-
-# JOINED staging
 
 
 class Staging:
@@ -75,12 +73,8 @@ class Staging:
             copied.synchronize()
 
 
-# JOINED checkpoint_staging
-# Stage the training state for asynchronous saves.
-
-
 class KeptCopy(DefaultStager):
-    """A stager that keeps one host tensor for each entry of the state and reuses it between saves.
+    """Stages the training state for asynchronous saves, in one host tensor per entry that it reuses between saves.
 
     DCP's stager recreates each tensor, which blocks training for longer than the copy, and fails on a DTensor that is a view.
     Its side stream also does not wait for the optimizer step. These copies run on the training stream, which orders them
@@ -98,7 +92,7 @@ class KeptCopy(DefaultStager):
             self._staging_stream = torch.accelerator.current_stream()
 
     @torch.no_grad()
-    def stage(self, state_dict: dict[str, Any], **_: Any) -> dict[str, Any]:
+    def stage(self, state_dict: dict[str, Any], **_: object) -> dict[str, Any]:
         """Copy the state synchronously. The next call overwrites the copy."""
         staged: dict[str, Any] = self._copied((), state_dict)
         if self._pinned:

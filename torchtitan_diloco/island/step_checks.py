@@ -1,4 +1,4 @@
-"""Stop an island whose inner steps do not train its model, since their tokens would still count as merged."""
+"""Check an island's inner steps: stop the island if they do not train its model, and skip those that are outliers."""
 
 import logging
 import math
@@ -18,14 +18,18 @@ from torchtitan_diloco.island.tensors import model_parameters
 
 logger = logging.getLogger(__name__)
 
-# JOINED step_checks
-
 MIN_STEPS = 8
 """Shorter sync intervals are taken together until they have this many steps."""
 MIN_RATE = 1e-6
 MIN_RATE_16_BIT = 2.5e-4
 """Below these learning rates, rounding may undo the updates of healthy 32-bit and 16-bit weights."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+WINDOW = 128
+SIGMAS = 6.0
+"""A step is skipped if it lies this many standard deviations above the mean of the last ``WINDOW`` steps."""
+MIN_HISTORY = WINDOW // 2
+"""Finite values that the window must hold before a finite step can be skipped."""
 
 
 class Finding(Enum):
@@ -37,10 +41,11 @@ class Finding(Enum):
 
 
 class LearningCheck:
-    """Inspects a job's first step and one step per sync interval, and only then waits for the device.
+    """Stops an island whose inner steps do not train its model, since their tokens would still count as merged.
 
-    If an inspected step has no effect, the next one is inspected too. The weights are compared around single steps because
-    syncs also change them, and the gradients are inspected because weight decay and momentum do.
+    It inspects a job's first step and one step per sync interval, and only then waits for the device. If an inspected
+    step has no effect, the next one is inspected too. The weights are compared around single steps because syncs also
+    change them, and the gradients are inspected because weight decay and momentum do.
     """
 
     def __init__(self, replica: Replica, group: IslandGroup, sync_every: int, uses_graphs: bool) -> None:
@@ -120,23 +125,19 @@ class LearningCheck:
         return NotLearning(f"the model is not learning: {observed}; {remedy}")
 
 
-# JOINED bad_steps
-# Skip an inner step whose loss or gradient norm is far above the recent ones, as OLMo-core's ``SkipStepOptimizer`` does.
-
-WINDOW, SIGMAS = 128, 6.0
-MIN_HISTORY = WINDOW // 2
-"""Finite values that the window must hold before a finite step can be skipped."""
-
-
 class StepSkipper:
-    """Decides on the device. Fused optimizers skip through GradScaler's ``found_inf``; the others wait for the decision."""
+    """Skips a step whose loss or gradient norm is far above the recent ones, as OLMo-core's ``SkipStepOptimizer`` does.
+
+    It decides on the device. Fused optimizers skip through GradScaler's ``found_inf``; the others wait for the decision.
+    """
 
     def __init__(self, replica: Replica, device: torch.device) -> None:
         self._replica = replica
         self._window = torch.full((WINDOW, 2), torch.nan, device=device)
         self._steps = 0
         self._not_finite_since: int | None = None  # the first of the latest logged steps with such a loss
-        self._is_bad, self._skipped = torch.zeros((), device=device), torch.zeros((), device=device)
+        self._is_bad = torch.zeros((), device=device)
+        self._skipped = torch.zeros((), device=device)
         self._hidden: list[tuple[dict[str, Any], list[torch.Tensor]]] = []
         for optimizer in replica.optimizers:
             # TorchTitan passes "fused" to a user's optimizer too, which need not know ``found_inf``.
@@ -194,13 +195,13 @@ class StepSkipper:
         self._skipped.zero_()
         return count
 
-    def _hide_parameters(self, optimizer: Optimizer, *_: Any) -> None:
+    def _hide_parameters(self, optimizer: Optimizer, *_: object) -> None:
         """Dropping the gradients instead would free buffers that a CUDA graph writes to."""
         for group in optimizer.param_groups if self._is_bad else ():
             self._hidden.append((group, group["params"]))
             group["params"] = []
 
-    def _restore_parameters(self, *_: Any) -> None:
+    def _restore_parameters(self, *_: object) -> None:
         while self._hidden:
             group, parameters = self._hidden.pop()
             group["params"] = parameters

@@ -20,11 +20,17 @@ from torchtitan_diloco.store.commit_marker import Files, read_marker
 from torchtitan_diloco.store.folder import ANY_ISLAND, ANY_STEP, RunPaths, StepPaths, island_of
 from torchtitan_diloco.store.model_record import ModelRecord
 
-# JOINED branch_point
-
 SETTING = "checkpoint.initial_load_path"
 RECORD = "for_branches"
 """Key in ``outer.json`` for what only a branch needs: ``progress``, ``complete``, ``positions``, ``layout`` and ``order``."""
+
+Sources = Mapping[str, Mapping[str, Any]]
+"""Name -> ``path`` and ``text``, as far as they are known; see ``SampleOrder``."""
+
+_SOURCE_KEYS: tuple[Callable[[Mapping[str, Any]], Any], ...] = (
+    lambda source: source.get("text"),
+    lambda source: source.get("path") and os.path.abspath(source["path"]),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +112,8 @@ class BranchPoint:
 
     def merged_tokens(self) -> int | None:
         """Return the tokens in the global model if its run has a token budget, whose schedule follows them."""
-        description, folder = self.stored.description, self.stored.folder
+        description = self.stored.description
+        folder = self.stored.folder
         if "outer" not in description:
             return None if "origin" in description else description.get("tokens")  # "none" counts its own
         entries = description["outer"]["fragments"]
@@ -182,8 +189,10 @@ class BranchPoint:
 
         Samples that were read after the last merge are not in the global model, so they do not count.
         """
-        description, settings = self.stored.description, self.hub_settings
-        order, own = self.record.get("order"), self.record.get("positions")
+        description = self.stored.description
+        settings = self.hub_settings
+        order = self.record.get("order")
+        own = self.record.get("positions")
         if MANIFEST in settings:
             order = {"seed": settings["data.seed"], "shards": settings["data.shards"]}
         if order is None:
@@ -281,30 +290,22 @@ def _gossip_peers(stored: Stored) -> Iterator[Stored]:
         # Islands with their own sync interval reach a round at different steps.
         steps = (other / folder.parent.relative_to(island)).glob(ANY_STEP) if other != island else ()
         for candidate in sorted(steps, key=lambda path: (path.name != folder.name, path.name)):
-            with suppress(ValueError, KeyError):
+            with suppress(ValueError, KeyError):  # a damaged checkpoint, or one without gossip state
                 peer = Stored.read(candidate)
-                theirs, own = peer.description["gossip"], stored.description["gossip"]
+                theirs = peer.description["gossip"]
+                own = stored.description["gossip"]
                 if peer.files and all(theirs[key] == own[key] for key in ("round", "layout")):
                     yield peer
                     break
 
 
-# JOINED branch_sources
-# Match a branch's sources with those of its run. A source's name changes with its files, and with how it is cut.
-
-Sources = Mapping[str, Mapping[str, Any]]
-"""Name -> ``path`` and ``text``, as far as they are known; see ``SampleOrder``."""
-
-_KEYS: tuple[Callable[[Mapping[str, Any]], Any], ...] = (
-    lambda source: source.get("text"),
-    lambda source: source.get("path") and os.path.abspath(source["path"]),
-)
-
-
 def former_names(old: Sources, new: Sources) -> dict[str, str]:
-    """Map names in ``new`` to distinct names in ``old``: the same name, or else the same text, or else the same path."""
+    """Match a branch's sources, ``new``, with distinct ones of its run: by name, or else by text, or else by path.
+
+    A source's name changes with its files, and with how it is cut. The result maps new names to old ones.
+    """
     found = {name: name for name in new if name in old}
-    for key in _KEYS:
+    for key in _SOURCE_KEYS:
         free = {key(old[name]): name for name in sorted(old.keys() - found.values()) if key(old[name])}
         for name, source in new.items():
             if name not in found and key(source) in free:

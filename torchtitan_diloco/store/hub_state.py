@@ -1,4 +1,8 @@
-"""Track which run owns a hub state folder, so that a hub never serves another run's weights."""
+"""A hub's state folder: its manifest in today's form, and the run that owns it.
+
+The owner is tracked so that a hub never serves another run's weights. Every load of a run's file reads the manifest, so
+this module imports little.
+"""
 
 import json
 import time
@@ -12,7 +16,8 @@ from torchtitan_diloco.store.folder import ANY_STEP, HubPaths, StepPaths, step_o
 from torchtitan_diloco.store.migrations.settings import defaults_of, migrate_terms
 from torchtitan_diloco.util.files import write_whole
 
-# JOINED hub_state
+FORMAT = 3
+_MALFORMED = (OSError, ValueError, KeyError, TypeError, AttributeError)
 
 _CONTENT = (
     HubPaths.state,  # moved first, since no hub resumes from the other files without it
@@ -29,6 +34,44 @@ _CONTENT = (
 )
 
 
+class NewerFormat(ValueError):
+    """A later release has written the state."""
+
+
+def stored_terms(folder: Path) -> dict[str, Any]:
+    """Return the JSON of the stored ``RunSpec``, with the run's "defaults"; nothing without a readable state."""
+    return dict(stored_manifest(folder).get("terms", {}))
+
+
+def stored_manifest(folder: Path) -> dict[str, Any]:
+    """Return the manifest of the state in a hub's folder; nothing if it is unreadable, which the hub reports."""
+    with suppress(*_MALFORMED):
+        return current_manifest(json.loads(HubPaths(folder).state.read_bytes()), folder)
+    return {}
+
+
+def current_manifest(stored: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Migrate the manifest that was read from ``folder``. Raises NewerFormat, ValueError, KeyError or TypeError."""
+    found = stored["format"]
+    if found == FORMAT:
+        return stored
+    if found != 2:
+        kind = NewerFormat if found > FORMAT else ValueError
+        raise kind(f"it has format {found!r}, this version reads {FORMAT}")
+    terms = migrate_terms(stored["terms"])
+    terms["defaults"] = defaults_of(_newest_record_settings(folder), terms["settings"])
+    return stored | {"format": FORMAT, "terms": terms}
+
+
+def _newest_record_settings(hub_folder: Path) -> dict[str, Any]:
+    """Return the settings in the model record of a hub's newest milestone; nothing without a readable one."""
+    with suppress(*_MALFORMED):
+        records = HubPaths(hub_folder).milestones.glob(f"{ANY_STEP}/{StepPaths.model_record}")
+        newest = max(records, key=lambda path: step_of(path.parent))
+        return dict(json.loads(newest.read_bytes())["settings"])
+    return {}
+
+
 @dataclass(frozen=True, slots=True)
 class Owner:
     """The run that owns a folder. ``run_id`` is the islands' run id, or the run name for a manually started hub."""
@@ -39,23 +82,17 @@ class Owner:
 
 def owner_of(folder: Path) -> Owner | None:
     """Return the folder's owner, or None if it has no resumable state or no recorded owner."""
-    journal, state = HubPaths(folder).journal, HubPaths(folder).state
-    if not (
-        state.exists()
-        or HubPaths(folder).amendments.exists()
-        or (journal.exists() and journal.stat().st_size > 0)
-    ):
+    paths = HubPaths(folder)
+    has_state = paths.state.exists() or paths.amendments.exists()
+    if not (has_state or (paths.journal.exists() and paths.journal.stat().st_size > 0)):
         return None
-    try:
-        data = json.loads(HubPaths(folder).owner.read_bytes())
+    with suppress(*_MALFORMED):  # the state may be older than the owner file
+        data = json.loads(paths.owner.read_bytes())
         return Owner(str(data["run_id"]), str(data["name"]))
-    except (OSError, ValueError, KeyError, TypeError):
-        pass
-    try:  # state written before the owner file existed
-        run_id = str(json.loads(state.read_bytes())["terms"]["run_id"])
+    with suppress(*_MALFORMED):  # the hub reports an unreadable state
+        run_id = str(json.loads(paths.state.read_bytes())["terms"]["run_id"])
         return Owner(run_id, run_id)
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
+    return None
 
 
 def claim(folder: Path, run_id: str, name: str) -> None:
@@ -103,48 +140,3 @@ def set_aside(folder: Path, known: set[str], now: float) -> str:
             f"{error.strerror}; set hub.dir to another folder"
         ) from None
     return f"hub.dir holds the hub's state of another run ({owner.run_id}); moved aside to {aside}"
-
-
-# JOINED hub_terms
-# Read the manifest of a hub's state in today's form. Every load of a run's file calls this, so it imports little.
-
-FORMAT = 3
-_MALFORMED = (OSError, ValueError, KeyError, TypeError, AttributeError)
-
-
-class NewerFormat(ValueError):
-    """A later release has written the state."""
-
-
-def stored_terms(folder: Path) -> dict[str, Any]:
-    """Return the JSON of the stored ``RunSpec``, with the run's "defaults"; nothing without a readable state."""
-    return dict(stored_manifest(folder).get("terms", {}))
-
-
-def stored_manifest(folder: Path) -> dict[str, Any]:
-    """Return the manifest of the state in a hub's folder; nothing if it is unreadable, which the hub reports."""
-    with suppress(*_MALFORMED):
-        return current_manifest(json.loads(HubPaths(folder).state.read_bytes()), folder)
-    return {}
-
-
-def current_manifest(stored: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """Migrate the manifest that was read from ``folder``. Raises NewerFormat, ValueError, KeyError or TypeError."""
-    found = stored["format"]
-    if found == FORMAT:
-        return stored
-    if found != 2:
-        kind = NewerFormat if found > FORMAT else ValueError
-        raise kind(f"it has format {found!r}, this version reads {FORMAT}")
-    terms = migrate_terms(stored["terms"])
-    terms["defaults"] = defaults_of(_newest_record_settings(folder), terms["settings"])
-    return stored | {"format": FORMAT, "terms": terms}
-
-
-def _newest_record_settings(hub_folder: Path) -> dict[str, Any]:
-    """Return the settings in the model record of a hub's newest milestone; nothing without a readable one."""
-    with suppress(*_MALFORMED):
-        records = HubPaths(hub_folder).milestones.glob(f"{ANY_STEP}/{StepPaths.model_record}")
-        newest = max(records, key=lambda path: step_of(path.parent))
-        return dict(json.loads(newest.read_bytes())["settings"])
-    return {}

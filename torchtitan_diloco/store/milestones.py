@@ -1,8 +1,9 @@
 """Milestones: snapshots of a run's global state that outlive its checkpoints. The hub and the islands share this format.
 
-``step-N/`` is laid out like the outer part of a checkpoint (see ``outer.py``), with the anchors and the outer optimizer's
-state. Under a method without a shared anchor, it holds a whole checkpoint. ``milestone.json`` lists the files, and the
-folder gets its name once all are on the disk. Commands use this module, so it does not import torch.
+``step-N/`` is laid out like the outer part of a checkpoint (see ``outer_state``), with the anchors and the outer
+optimizer's state. Under a method without a shared anchor, it holds a whole checkpoint. ``milestone.json`` lists the files,
+and the folder gets its name once all are on the disk. Files beside the milestones record how far ``milestones.command``
+has come. Commands use this module, so it does not import torch.
 """
 
 import json
@@ -43,96 +44,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# JOINED command_progress
-# The files beside the milestones that record how far ``milestones.command`` has come.
-
-
-class Progress(msgspec.Struct):
-    """The content of `MilestonesPaths.progress`.
-
-    Attributes:
-        done: The ``Milestone.time`` of the latest milestone whose command has ended.
-        failure: That command's alert.
-        begun: The steps for which a command was started, each with the ``ancestry`` of its milestone.
-    """
-
-    done: float = 0.0
-    failure: str = ""
-    begun: dict[int, dict[str, Any] | None] = {}
-
-    def discarded_steps(self, step: int, outer: Description | None) -> list[int]:
-        """Return the steps in ``begun`` that are not part of the history of the milestone of ``step``."""
-        return sorted(
-            each
-            for each, state in self.begun.items()
-            if each > step or (state and outer and not _precedes(state, outer))
-        )
-
-    def succeed(self, step: int, outer: Description | None) -> None:
-        """Record that the command for a milestone has dealt with the ``discarded_steps``."""
-        for each in self.discarded_steps(step, outer):
-            del self.begun[each]
-        self.begun.setdefault(step, ancestry(outer))
-
-
-def ancestry(outer: Description | None) -> dict[str, Any] | None:
-    """Reduce an outer state's description to what shows later whether the run has kept it."""
-    if outer is None:
-        return None
-    fragments = [{"version": each["version"], "lineage": each["lineage"]} for each in outer["fragments"]]
-    kept = {key: outer[key] for key in ("slot", "rollbacks", "takeovers") if key in outer}
-    return kept | {"fragments": fragments}
-
-
-def _precedes(earlier: Description, later: Description) -> bool:
-    # An amendment of a stopped run can divide the model into other fragments, whose lineages cannot be compared.
-    return len(earlier["fragments"]) != len(later["fragments"]) or is_ancestor(earlier, later)
-
-
-def progress_in(folder: Path, name: str = MilestonesPaths.progress) -> Progress | None:
-    with suppress(OSError, ValueError):
-        return msgspec.json.decode((folder / name).read_bytes(), type=Progress)
-    return None
-
-
-def note_elsewhere(folder: Path, step: int, outer: Description) -> None:
-    """Record that another island runs the command for a milestone, so that `publish` here can name it if it is discarded."""
-    progress = progress_in(folder, MilestonesPaths.elsewhere) or Progress()
-    progress.succeed(step, outer)
-    with suppress(OSError):
-        write_whole(MilestonesPaths(folder).elsewhere, [msgspec.json.encode(progress)])
-
-
-def failure_in(folder: Path) -> str:
-    return (progress_in(folder) or Progress()).failure
-
-
-def forget_command(folder: Path) -> None:
-    """End the alert of a command that is no longer set, and let its milestones be pruned."""
-    for name in (MilestonesPaths.progress, MilestonesPaths.skipped):
-        with suppress(OSError):
-            (folder / name).unlink()
-
-
-def note_skipped(folder: Path, step: int) -> None:
-    with suppress(OSError), open(MilestonesPaths(folder).skipped, "a") as file:
-        file.write(f"{step}\n")
-
-
-def take_skipped(folder: Path) -> list[str]:
-    """Return the steps that ``note_skipped`` has been given since the last call."""
-    with suppress(OSError, ValueError):
-        taken = (MilestonesPaths(folder).skipped).replace(folder / f".{MilestonesPaths.skipped}")
-        steps = taken.read_text().split()
-        taken.unlink()
-        return steps
-    return []
-
-
-# JOINED milestones
-
 FORMAT = 2
 READABLE = (1, FORMAT)
+
+Content = tuple[Files, Description | None, Mapping[str, Any] | None]
+"""The ``files``, ``outer`` and ``hub`` of a new milestone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +66,7 @@ class Milestone:
     step: int
     time: float
     files: Files
-    outer: Mapping[str, Any] | None = None
+    outer: Description | None = None
     hub: Mapping[str, Any] | None = None
 
     @property
@@ -159,7 +75,7 @@ class Milestone:
 
     def load(self, tensors: bool = True, allocate: "Allocate | None" = None) -> "State":
         """Read the description and the tensors; see ``OuterParts.read``. Raises UserError."""
-        from torchtitan_diloco.store.outer_state import OuterParts
+        from torchtitan_diloco.store.outer_state import OuterParts  # slow: imports torch
 
         if tensors:
             self.require_files()
@@ -184,10 +100,6 @@ class Milestone:
             raise UserError(f"the milestone {self.path} lacks {missing[0]}; {remedy}")
 
 
-Content = tuple[Files, Mapping[str, Any] | None, Mapping[str, Any] | None]
-"""The ``files``, ``outer`` and ``hub`` of a new milestone."""
-
-
 def is_milestone(path: Path) -> bool:
     return StepPaths(path).manifest.is_file()
 
@@ -196,7 +108,7 @@ def holds_final_model(path: Path) -> bool:
     return StepPaths(path).final.exists()
 
 
-def mark_final(path: Path) -> None:
+def _mark_final(path: Path) -> None:
     """Exempt a milestone from all pruning. Raises OSError."""
     if not holds_final_model(path):
         write_whole(StepPaths(path).final, [])
@@ -206,7 +118,8 @@ def read_milestone(path: Path) -> Milestone:
     """Read the manifest in ``path``. Raises ValueError if it is missing, damaged or of another format."""
     try:
         content = json.loads(StepPaths(path).manifest.read_bytes())
-        found, checksum = content["format"], content.pop("checksum")
+        found = content["format"]
+        checksum = content.pop("checksum")
         if found in READABLE and checksum == _checksum(content):
             if found == 1 and content["hub"]:
                 content["hub"]["spec"] = migrate_terms(content["hub"]["spec"])
@@ -254,7 +167,8 @@ def move_aside(paths: Iterable[Path]) -> list[Path]:
     for path in sorted(paths, key=step_of, reverse=True):
         folder = path.parent
         (folder / DISCARDED).mkdir(exist_ok=True)
-        target, count = folder / DISCARDED / path.name, 0
+        target = folder / DISCARDED / path.name
+        count = 0
         while target.exists():
             count += 1
             target = target.with_name(f"{count}-{path.name}")
@@ -291,7 +205,9 @@ class MilestoneWriter:
     """Keeps one milestone for each ``interval`` of run progress (0 = none) in ``folder``. Use it from one thread."""
 
     def __init__(self, folder: Path, interval: int, keep: int) -> None:
-        self.folder, self.interval, self._keep = folder, interval, keep
+        self.folder = folder
+        self.interval = interval
+        self._keep = keep
 
     def offer(
         self, step: int, fill: Callable[[Path], Content], is_final: bool = False, began: int = 0
@@ -307,7 +223,7 @@ class MilestoneWriter:
         set_aside_after(self.folder, step)
         target = self.folder / step_name(step)
         if is_final and is_milestone(target):
-            mark_final(target)
+            _mark_final(target)
         elif is_final and target.exists():  # a purge deletes files, and leaves their folders
             shutil.rmtree(target)
         if step // interval <= max([began, *map(step_of, step_folders(self.folder))]) // interval:
@@ -333,7 +249,7 @@ class MilestoneWriter:
                 [json.dumps({**content, "checksum": _checksum(content)}).encode()],
             )
             if is_final:
-                mark_final(unfinished)
+                _mark_final(unfinished)
             unfinished.rename(target)
             sync(self.folder)
         except OSError:
@@ -356,13 +272,13 @@ class MilestoneWriter:
         dropped = [one for one in found if one.step not in kept]
         waiting = [one for one in dropped if progress and one.time > progress.done]
         for one in waiting[self._keep :]:
-            note_skipped(self.folder, one.step)
+            _note_skipped(self.folder, one.step)
         for one in dropped:
             if one not in waiting[: self._keep]:
                 shutil.rmtree(set_aside(one.path), ignore_errors=True)
 
 
-def global_tensors(outer: Mapping[str, Any]) -> list[str]:
+def global_tensors(outer: Description) -> list[str]:
     """Name the tensors that all islands share, as opposed to residuals and unmerged deltas."""
     return [
         f"{kind}.{i}"
@@ -391,3 +307,86 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 def _checksum(content: Mapping[str, Any]) -> str:
     return xxhash.xxh3_64_hexdigest(json.dumps(content, sort_keys=True).encode())
+
+
+class Progress(msgspec.Struct):
+    """How far ``milestones.command`` has come: the content of `MilestonesPaths.progress`.
+
+    Attributes:
+        done: The ``Milestone.time`` of the latest milestone whose command has ended.
+        failure: That command's alert.
+        begun: The steps for which a command was started, each with the ``ancestry`` of its milestone.
+    """
+
+    done: float = 0.0
+    failure: str = ""
+    begun: dict[int, dict[str, Any] | None] = {}
+
+    def discarded_steps(self, step: int, outer: Description | None) -> list[int]:
+        """Return the steps in ``begun`` that are not part of the history of the milestone of ``step``."""
+        return sorted(
+            each
+            for each, state in self.begun.items()
+            if each > step or (state and outer and not _precedes(state, outer))
+        )
+
+    def succeed(self, step: int, outer: Description | None) -> None:
+        """Record that the command for a milestone has dealt with the ``discarded_steps``."""
+        for each in self.discarded_steps(step, outer):
+            del self.begun[each]
+        self.begun.setdefault(step, ancestry(outer))
+
+
+def ancestry(outer: Description | None) -> dict[str, Any] | None:
+    """Reduce an outer state's description to what shows later whether the run has kept it."""
+    if outer is None:
+        return None
+    fragments = [{"version": each["version"], "lineage": each["lineage"]} for each in outer["fragments"]]
+    kept = {key: outer[key] for key in ("slot", "rollbacks", "takeovers") if key in outer}
+    return kept | {"fragments": fragments}
+
+
+def _precedes(earlier: Description, later: Description) -> bool:
+    # An amendment of a stopped run can divide the model into other fragments, whose lineages cannot be compared.
+    return len(earlier["fragments"]) != len(later["fragments"]) or is_ancestor(earlier, later)
+
+
+def progress_in(folder: Path, name: str = MilestonesPaths.progress) -> Progress | None:
+    """Return the recorded progress, or None if the file is missing or damaged."""
+    with suppress(OSError, ValueError):
+        return msgspec.json.decode((folder / name).read_bytes(), type=Progress)
+    return None
+
+
+def note_elsewhere(folder: Path, step: int, outer: Description) -> None:
+    """Record that another island runs the command for a milestone, so that `publish` here can name it if it is discarded."""
+    progress = progress_in(folder, MilestonesPaths.elsewhere) or Progress()
+    progress.succeed(step, outer)
+    with suppress(OSError):  # the record is no reason to stop training
+        write_whole(MilestonesPaths(folder).elsewhere, [msgspec.json.encode(progress)])
+
+
+def failure_in(folder: Path) -> str:
+    return (progress_in(folder) or Progress()).failure
+
+
+def forget_command(folder: Path) -> None:
+    """End the alert of a command that is no longer set, and let its milestones be pruned."""
+    for name in (MilestonesPaths.progress, MilestonesPaths.skipped):
+        with suppress(OSError):  # it is absent, or the next start tries again
+            (folder / name).unlink()
+
+
+def _note_skipped(folder: Path, step: int) -> None:
+    with suppress(OSError), open(MilestonesPaths(folder).skipped, "a") as file:  # it only feeds a warning
+        file.write(f"{step}\n")
+
+
+def take_skipped(folder: Path) -> list[str]:
+    """Return the steps that ``_note_skipped`` has been given since the last call."""
+    with suppress(OSError, ValueError):  # usually there is no such file
+        taken = MilestonesPaths(folder).skipped.replace(folder / f".{MilestonesPaths.skipped}")
+        steps = taken.read_text().split()
+        taken.unlink()
+        return steps
+    return []

@@ -1,8 +1,8 @@
 """Rollback requests in a run folder, and the checkpoints that a rollback or a lost fork discards.
 
 A request, ``rollbacks/<generation>/``, is the rolled-back outer state in the form of ``store.outer_state``, with hard links
-to the tensors of a checkpoint or milestone. Any island beside it loads it and passes it on to the run. Commands use this
-module, so it does not import torch.
+to the tensors of a checkpoint or milestone. Any island beside it loads it and passes it on to the run. Islands at other
+sites learn of it at the Lighthouse, and keep that as ``News``. Commands use this module, so it does not import torch.
 """
 
 import json
@@ -15,14 +15,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from secrets import token_hex
-from typing import Any
 
 import msgspec
 
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.in_effect import requests_of
-from torchtitan_diloco.outer.history.lineage import Fork, fork_between, loses_to, tokens_of
+from torchtitan_diloco.outer.history.lineage import Fork, State, fork_between, loses_to, tokens_of
 from torchtitan_diloco.outer.history.rollback import (
     Rollback,
     combined_lineage,
@@ -50,115 +49,6 @@ from torchtitan_diloco.util.files import sync, write_whole
 
 logger = logging.getLogger(__name__)
 
-# JOINED lost_histories
-# Tell which of an island's checkpoints and milestones belong to a history that has lost against one with more tokens.
-#
-# Commands use this module, so it does not import torch.
-
-State = Mapping[str, Any]
-"""The result of ``OuterState.describe``."""
-
-
-@dataclass(frozen=True, slots=True)
-class KnownHistory:
-    """What an island knows of the run's history.
-
-    Attributes:
-        newest: The state of its newest checkpoint.
-        fork_slot: If that state has itself lost, the first slot that the run's history does not share.
-    """
-
-    newest: State | None = None
-    fork_slot: int | None = None
-
-    @classmethod
-    def of(cls, island_folder: Path, newest: State | None) -> "KnownHistory":
-        """Add the island's ``lost.json``, unless the island has trained or loaded another state since it was written."""
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            lost = json.loads(IslandPaths(island_folder).lost.read_bytes())
-            if newest is not None and lost["lineage"] == _lineage(newest):
-                return cls(newest, int(lost["slot"]))
-        return cls(newest)
-
-    def has_lost(self, state: State) -> bool:
-        """Return whether the state of one of the island's checkpoints or milestones is not part of the run."""
-        if self.fork_slot is not None and state["slot"] > self.fork_slot:
-            return True
-        return self.newest is not None and loses_to(state, self.newest)
-
-
-def record_loss(island_folder: Path, state: State, fork: Fork) -> None:
-    """Record that the run has ended without the commits that ``state`` has after ``fork``. Raises OSError."""
-    text = json.dumps({"lineage": _lineage(state), "slot": fork.slot})
-    write_whole(IslandPaths(island_folder).lost, [text.encode()])
-
-
-def _lineage(state: State) -> str:
-    return combined_lineage(entry["lineage"] for entry in state["fragments"])
-
-
-# JOINED rollback_requests
-# The rollbacks that an island has to follow: those requested in its run folder, and those heard of at the Lighthouse.
-#
-# ``store.rollbacks`` writes the requests.
-
-
-class News(msgspec.Struct, frozen=True):
-    """What an island has heard of a history that it does not hold. Commands and later jobs read it.
-
-    Attributes:
-        rollbacks: The ``Rollback.brief`` of each rollback that the island had yet to follow, oldest first.
-        has_missed_end: Whether the run has ended at another site, with a later model than this island's.
-    """
-
-    rollbacks: tuple[Rollback, ...] = ()
-    has_missed_end: bool = False
-
-
-def read_news(island_folder: Path | None) -> News:
-    if island_folder is not None:
-        with suppress(OSError, ValueError):
-            return msgspec.json.decode(IslandPaths(island_folder).heard.read_bytes(), type=News)
-    return News()
-
-
-def store_news(island_folder: Path | None, news: News) -> None:
-    """Replace the file. A failure is only logged, since the Lighthouse tells the next job again."""
-    if island_folder is None or news == read_news(island_folder):
-        return
-    try:
-        write_whole(IslandPaths(island_folder).heard, [msgspec.json.encode(news)])
-    except OSError as error:
-        logger.warning("%s", unwritable(IslandPaths(island_folder).heard, error))
-
-
-def requested_generation(run: Path) -> int:
-    """Return the generation of the newest request, or 0."""
-    try:
-        return max((int(name) for name in os.listdir(RunPaths(run).rollbacks) if name.isdecimal()), default=0)
-    except OSError:
-        return 0
-
-
-def requested_rollbacks(run: Path) -> tuple[Rollback, ...]:
-    """Return the rollbacks that are requested in a run folder, or at another site as far as its islands have heard."""
-    own = _of_newest_request(run)
-    islands = (run, *RunPaths(run).island_folders().values())
-    heard = united(*(read_news(island).rollbacks for island in islands))
-    return (*own, *since(heard, own[-1].generation if own else 0))
-
-
-def _of_newest_request(run: Path) -> tuple[Rollback, ...]:
-    """Return the rollbacks of the newest request; none if it is damaged, which an island reports when it joins."""
-    try:
-        path = StepPaths(RunPaths(run).rollbacks / str(requested_generation(run))).description
-        return rollbacks_of(json.loads(path.read_bytes())["outer"])
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        return ()
-
-
-# JOINED rollbacks
-
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
@@ -172,7 +62,7 @@ class Snapshot:
 
     path: Path
     step: int
-    outer: Mapping[str, Any]
+    outer: State
     files: Mapping[str, tuple[int, str]]
 
     @property
@@ -200,7 +90,7 @@ def read_snapshot(path: Path, step: int) -> Snapshot | None:
     return Snapshot(path, step, outer, files)
 
 
-def read_checkpoint(path: Path, step: int) -> Snapshot | None:
+def _read_checkpoint(path: Path, step: int) -> Snapshot | None:
     """Like ``read_snapshot``, for a checkpoint of the island's own ``step``."""
     try:
         own, run = json.loads(StepPaths(path).description.read_bytes())["own"]["sync_every"]
@@ -211,11 +101,11 @@ def read_checkpoint(path: Path, step: int) -> Snapshot | None:
 
 def snapshots(folder: Path) -> list[Snapshot]:
     """List the complete checkpoints that have an outer state, newest first."""
-    found = (read_checkpoint(path, marker.step) for path, marker in complete_checkpoints(folder))
+    found = (_read_checkpoint(path, marker.step) for path, marker in complete_checkpoints(folder))
     return [snapshot for snapshot in found if snapshot]
 
 
-def newest_state(folder: Path) -> Mapping[str, Any] | None:
+def newest_state(folder: Path) -> State | None:
     """Return the outer state's description in the newest checkpoint that has one."""
     found = (read_snapshot(path, 0) for path, _ in complete_checkpoints(folder))
     return next((one.outer for one in found if one), None)
@@ -225,6 +115,60 @@ def milestone_snapshots(folder: Path) -> list[Snapshot]:
     """List the milestones that have an outer state."""
     found = (read_snapshot(one.path, one.step) for one in milestones.list_milestones(folder))
     return [snapshot for snapshot in found if snapshot]
+
+
+class News(msgspec.Struct, frozen=True):
+    """What an island has learned of a history that it does not hold. Commands and later jobs read it.
+
+    Attributes:
+        rollbacks: The ``Rollback.brief`` of each rollback that the island had yet to follow, oldest first.
+        has_missed_end: Whether the run has ended at another site, with a later model than this island's.
+    """
+
+    rollbacks: tuple[Rollback, ...] = ()
+    has_missed_end: bool = False
+
+
+def read_news(island_folder: Path | None) -> News:
+    if island_folder is not None:
+        with suppress(OSError, ValueError):  # the Lighthouse repeats what is missing or damaged
+            return msgspec.json.decode(IslandPaths(island_folder).heard.read_bytes(), type=News)
+    return News()
+
+
+def store_news(island_folder: Path | None, news: News) -> None:
+    """Replace the file. A failure is only logged, since the Lighthouse tells the next job again."""
+    if island_folder is None or news == read_news(island_folder):
+        return
+    try:
+        write_whole(IslandPaths(island_folder).heard, [msgspec.json.encode(news)])
+    except OSError as error:
+        logger.warning("%s", unwritable(IslandPaths(island_folder).heard, error))
+
+
+def requested_generation(run: Path) -> int:
+    """Return the generation of the newest request, or 0."""
+    try:
+        return max((int(name) for name in os.listdir(RunPaths(run).rollbacks) if name.isdecimal()), default=0)
+    except OSError:
+        return 0
+
+
+def requested_rollbacks(run: Path) -> tuple[Rollback, ...]:
+    """Return the rollbacks that are requested in a run folder, or at another site as far as its islands know."""
+    own = _of_newest_request(run)
+    islands = (run, *RunPaths(run).island_folders().values())
+    heard = united(*(read_news(island).rollbacks for island in islands))
+    return (*own, *since(heard, own[-1].generation if own else 0))
+
+
+def _of_newest_request(run: Path) -> tuple[Rollback, ...]:
+    """Return the rollbacks of the newest request; none if it is damaged, which an island reports when it joins."""
+    try:
+        path = StepPaths(RunPaths(run).rollbacks / str(requested_generation(run))).description
+        return rollbacks_of(json.loads(path.read_bytes())["outer"])
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return ()
 
 
 def newest_request(run: Path) -> Snapshot | None:
@@ -244,7 +188,7 @@ def damaged_request(path: Path, why: object) -> UserError:
     )
 
 
-def write_request(run: Path, target: Snapshot, description: Mapping[str, Any]) -> Path:
+def write_request(run: Path, target: Snapshot, description: State) -> Path:
     """Atomically publish ``description``, from ``outer.history.rollback.rolled_back``, with the target's tensors.
 
     If another process has published that generation, its request stays. Raises OSError.
@@ -273,6 +217,44 @@ def note_adopted(run: Path, found: Iterable[Snapshot]) -> None:
     """Record which requests the snapshots have adopted, so that a rollback undoes them. Releases before 1.0 have not."""
     for one in found:
         note_offered(run, requests_of(agreed_in(one.outer)).keys(), generation_of(one.outer))
+
+
+@dataclass(frozen=True, slots=True)
+class KnownHistory:
+    """What an island knows of the run's history, which tells whether a state has lost against one with more tokens.
+
+    Attributes:
+        newest: The state of its newest checkpoint.
+        fork_slot: If that state has itself lost, the first slot that the run's history does not share.
+    """
+
+    newest: State | None = None
+    fork_slot: int | None = None
+
+    @classmethod
+    def of(cls, island_folder: Path, newest: State | None) -> "KnownHistory":
+        """Add the island's ``lost.json``, unless the island has trained or loaded another state since it was written."""
+        with suppress(OSError, ValueError, KeyError, TypeError):  # without a readable file, no loss is known
+            lost = json.loads(IslandPaths(island_folder).lost.read_bytes())
+            if newest is not None and lost["lineage"] == _lineage(newest):
+                return cls(newest, int(lost["slot"]))
+        return cls(newest)
+
+    def has_lost(self, state: State) -> bool:
+        """Return whether the state of one of the island's checkpoints or milestones is not part of the run."""
+        if self.fork_slot is not None and state["slot"] > self.fork_slot:
+            return True
+        return self.newest is not None and loses_to(state, self.newest)
+
+
+def record_loss(island_folder: Path, state: State, fork: Fork) -> None:
+    """Record that the run has ended without the commits that ``state`` has after ``fork``. Raises OSError."""
+    text = json.dumps({"lineage": _lineage(state), "slot": fork.slot})
+    write_whole(IslandPaths(island_folder).lost, [text.encode()])
+
+
+def _lineage(state: State) -> str:
+    return combined_lineage(entry["lineage"] for entry in state["fragments"])
 
 
 def fallbacks(island: Path, folder: Path) -> list[Snapshot]:
@@ -316,7 +298,7 @@ def discarded_on_request(run: Path, folder: Path) -> set[Path]:
 def has_returned_to(folder: Path, step: int) -> bool:
     """Return whether the newest checkpoint descends from a rollback to the island's ``step``."""
     newest = next((path for path, _ in complete_checkpoints(folder)), None)
-    found = read_checkpoint(newest, step) if newest else None
+    found = _read_checkpoint(newest, step) if newest else None
     return found is not None and any(each.step == found.step for each in found.rollbacks)
 
 
@@ -326,7 +308,8 @@ def request_for_load_step(run: Path, folder: Path, step: int) -> bool:
     The generation does not depend on the time, so islands that are given the same step at different times roll back once.
     Raises OSError or UserError.
     """
-    found, request = snapshots(folder), newest_request(run)
+    found = snapshots(folder)
+    request = newest_request(run)
     if (target := next((one for one in found if one.path.name == step_name(step)), None)) is None:
         return False
     if (
@@ -350,8 +333,8 @@ def discard(folder: Path, rollbacks: Sequence[Rollback]) -> list[Path]:
 def discard_lost(folder: Path, before: Callable[[], None] = lambda: None) -> list[Path]:
     """Move aside the checkpoints and milestones of the histories that have lost against the newest checkpoint's.
 
-    Those that an overtaking has cost are deleted, except a final model, since they would fill the disk; ``semi_sync.entry.histories``
-    keeps the last state of the latest one. Returns the former paths. Raises OSError.
+    Those that an overtaking has cost are deleted, except a final model, since they would fill the disk;
+    ``semi_sync.entry.histories`` keeps the last state of the latest one. Returns the former paths. Raises OSError.
 
     Args:
         before: Called if there is anything to discard.

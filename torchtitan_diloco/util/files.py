@@ -1,4 +1,7 @@
-"""Atomic and durable file writes that survive process and machine crashes."""
+"""File system helpers: durable and atomic writes of files and folders, locks, and the look-up of paths.
+
+What is written atomically survives process and machine crashes.
+"""
 
 import errno
 import fcntl
@@ -17,10 +20,10 @@ from threading import Lock
 
 logger = logging.getLogger(__name__)
 
-# JOINED files
-
 DIRECT_BYTES = 8 << 20
 """Size of the writes that bypass the page cache."""
+
+_PREPARING = ".preparing-"
 
 
 def sync(path: Path) -> None:
@@ -78,8 +81,10 @@ class Lines:
 
     def __init__(self, path: Path) -> None:
         """Open the file and terminate a truncated last line, which would corrupt the next one. Raises OSError."""
-        self._path, self._lock, self._refused = path, Lock(), False
-        self._kept = b"\n" if is_torn(path) else b""
+        self._path = path
+        self._lock = Lock()
+        self._refused = False
+        self._kept = b"\n" if _is_torn(path) else b""
         self._file: FileIO | None = open(path, "ab", buffering=0)  # noqa: SIM115 - closed by close()
         self.write("")
 
@@ -122,7 +127,7 @@ class Lines:
         self.close()
 
 
-def is_torn(path: Path) -> bool:
+def _is_torn(path: Path) -> bool:
     """Whether the last line was cut off. Raises OSError."""
     if not path.exists() or path.stat().st_size == 0:
         return False
@@ -182,44 +187,9 @@ def _write_direct(descriptor: int, pieces: Iterable[bytes | memoryview]) -> list
     return [bytes(aligned[:filled])]
 
 
-# JOINED paths
-# Find files and folders.
-
-
-def cache_folder() -> Path:
-    """Return the folder for the user's caches. Raises RuntimeError if the user has no home folder."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "torchtitan_diloco"
-
-
-def config_folder() -> Path:
-    """Return the folder of the user's site profiles and tokens."""
-    return Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"), "torchtitan-diloco")
-
-
-def files_below(folder: Path) -> list[Path]:
-    """List the files in a folder and its subfolders, sorted."""
-    return sorted(path for path in folder.rglob("*") if path.is_file())
-
-
-def nearest_there(path: Path) -> Path:
-    """The path itself, or the closest folder above it that exists."""
-    return next(place for place in (path.absolute(), *path.absolute().parents) if place.exists())
-
-
-def is_pattern(given: str | Path) -> bool:
-    """Return whether a path has wildcards, and is not the name of an existing file or folder."""
-    return bool(re.search(r"[*?[]", str(given))) and not os.path.exists(given)
-
-
-# JOINED atomic
-# Atomic creation of a folder, by one process at a time.
-
-_PREPARING = ".preparing-"
-
-
 @contextmanager
 def exclusive(path: Path) -> Iterator[bool]:
-    """Holds a lock beside `path`; waits while another process holds it, and is freed by the kernel if that one dies.
+    """Hold a lock beside `path`, so that one process at a time creates it. The kernel frees the lock if its holder dies.
 
     Yields False on a file system without locks: the caller then relies on the atomic rename alone.
     """
@@ -229,7 +199,7 @@ def exclusive(path: Path) -> Iterator[bool]:
         try:
             locked = _acquire(descriptor, path)
             # The last holder removes the file; a lock on a removed file protects nothing.
-            current = _names(lock, descriptor)
+            current = _is_same_file(lock, descriptor)
         except BaseException:
             os.close(descriptor)
             raise
@@ -243,7 +213,7 @@ def exclusive(path: Path) -> Iterator[bool]:
         os.close(descriptor)
 
 
-def _names(file: Path, descriptor: int) -> bool:
+def _is_same_file(file: Path, descriptor: int) -> bool:
     try:
         return os.path.samestat(os.stat(file), os.fstat(descriptor))
     except FileNotFoundError:
@@ -298,3 +268,28 @@ def publish(folder: Path, path: Path) -> None:
 
 def process_name() -> str:
     return f"{os.uname().nodename}-{os.getpid()}"
+
+
+def cache_folder() -> Path:
+    """Return the folder for the user's caches. Raises RuntimeError if the user has no home folder."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "torchtitan_diloco"
+
+
+def config_folder() -> Path:
+    """Return the folder of the user's site profiles and tokens."""
+    return Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"), "torchtitan-diloco")
+
+
+def files_below(folder: Path) -> list[Path]:
+    """List the files in a folder and its subfolders, sorted."""
+    return sorted(path for path in folder.rglob("*") if path.is_file())
+
+
+def nearest_there(path: Path) -> Path:
+    """The path itself, or the closest folder above it that exists."""
+    return next(place for place in (path.absolute(), *path.absolute().parents) if place.exists())
+
+
+def is_pattern(given: str | Path) -> bool:
+    """Return whether a path has wildcards, and is not the name of an existing file or folder."""
+    return bool(re.search(r"[*?[]", str(given))) and not os.path.exists(given)

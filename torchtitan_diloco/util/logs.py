@@ -7,7 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-# JOINED logs
+GAP_S = 10.0
+"""A warning counts as a repeat if its last occurrence is at most this old."""
+REMIND_S = 600.0
+"""Interval at which a warning that keeps repeating is logged again."""
 
 
 def log_to_stderr() -> None:
@@ -36,15 +39,6 @@ def without_message(text: str, logger_name: str = "") -> Iterator[None]:
         logging.getLogger(logger_name).removeFilter(keep)
 
 
-# JOINED log_repeats
-# Keep a lasting fault, such as a full disk, from filling the hub's log with one warning.
-
-GAP_S = 10.0
-"""A warning counts as a repeat if its last occurrence is at most this old."""
-REMIND_S = 600.0
-"""Interval at which a warning that keeps repeating is logged again."""
-
-
 @dataclass(slots=True)
 class _Series:
     logged_at: float
@@ -53,7 +47,10 @@ class _Series:
 
 
 class RepeatFilter(logging.Filter):
-    """Omits the repeats of warnings and errors, and adds their number to the next one that it lets through."""
+    """Keeps a lasting fault, such as a full disk, from filling a log with one warning.
+
+    It omits the repeats of warnings and errors, and adds their number to the next one that it lets through.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,7 @@
-"""Choose an address that peers can reach, without guessing from the host name."""
+"""Network addresses and sockets: choose an address that peers can reach, and listen on it.
+
+No address is guessed from the host name. Errors name the setting to change.
+"""
 
 import errno
 import ipaddress
@@ -15,7 +18,39 @@ import psutil
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.files import write_whole
 
-# JOINED network
+IDLE_S = 15
+"""Seconds before the first keep-alive probe, and between probes. Some firewalls forget a connection after half a minute."""
+PROBES = 40
+"""Unanswered probes after which the connection ends. Ten minutes leave it to the callers' timeouts to end a wait."""
+
+FIRST_UNPRIVILEGED_PORT = 1024
+
+
+def url_of(host: str, port: int, scheme: str = "http") -> str:
+    return f"{scheme}://{bracketed(host)}:{port}"
+
+
+def bracketed(host: str) -> str:
+    """Return the host as it is written before a port: an IPv6 address is in brackets."""
+    return f"[{host}]" if ":" in host else host
+
+
+def port_of(url: SplitResult) -> int:
+    """Return the port of an HTTP or HTTPS URL. Raises ValueError."""
+    return url.port or (443 if url.scheme == "https" else 80)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether the host is a loopback address."""
+    try:
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def split_address(address: str) -> SplitResult:
+    """Split a URL or HOST:PORT. Raises ValueError."""
+    return urlsplit(address if "//" in address else f"http://{address}")
 
 
 def advertised(setting: str, lighthouse: str) -> str:
@@ -43,7 +78,7 @@ def advertised(setting: str, lighthouse: str) -> str:
             f"island.advertise = {setting}: neither an interface of this machine ({known}) nor a name that resolves here "
             f"({error}); give an address that peers can connect to"
         ) from error
-    if all(_is_loopback(address) for address in addresses):
+    if all(_is_loopback_ip(address) for address in addresses):
         _require_one_host(f"island.advertise = {setting}", lighthouse)
     return host
 
@@ -68,18 +103,13 @@ def _require_one_host(setting: str, lighthouse: str) -> None:
 def resolves_to_loopback(host: str) -> bool:
     """Return whether ``host`` resolves, and only to loopback addresses."""
     try:
-        return all(_is_loopback(str(entry[4][0])) for entry in socket.getaddrinfo(host, None))
+        return all(_is_loopback_ip(str(entry[4][0])) for entry in socket.getaddrinfo(host, None))
     except OSError:
         return False
 
 
-def _is_loopback(address: str) -> bool:
+def _is_loopback_ip(address: str) -> bool:
     return ipaddress.ip_address(address.split("%")[0]).is_loopback
-
-
-def split_address(address: str) -> SplitResult:
-    """Split a URL or HOST:PORT. Raises ValueError."""
-    return urlsplit(address if "//" in address else f"http://{address}")
 
 
 def route_to(address: str, like: str = "") -> str:
@@ -98,7 +128,7 @@ def route_to(address: str, like: str = "") -> str:
             f"lighthouse.address = {address}: {parts.hostname} cannot be reached ({error})"
         ) from error
     if like:
-        with suppress(OSError):
+        with suppress(OSError):  # that family has no route
             return _local_towards(
                 parts.hostname, parts.port, socket.AF_INET6 if ":" in like else socket.AF_INET
             )
@@ -152,7 +182,7 @@ def interface_between_nodes(master: str) -> str:
     except OSError:
         return ""
     is_host_name = master not in ("localhost", "127.0.0.1", "::1")
-    with suppress(psutil.Error):
+    with suppress(psutil.Error):  # torchrun has ended, or its connections are hidden
         connections = psutil.Process(os.getppid()).net_connections("tcp")
         ports = {one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN}
         # Rank 0 need not be on the node that hosts the rendezvous, so outgoing connections count too.
@@ -161,9 +191,9 @@ def interface_between_nodes(master: str) -> str:
     if is_host_name:
         up = {name for name, status in psutil.net_if_stats().items() if status.isup}
         for name, found in psutil.net_if_addrs().items():
-            with suppress(UserError):
+            with suppress(UserError):  # the interface has no usable address
                 candidates += [_address_of(name, found)] if name in up else []
-    return _interface_of(min(candidates, key=_is_loopback))
+    return _interface_of(min(candidates, key=_is_loopback_ip))
 
 
 def _interface_of(local: str) -> str:
@@ -179,28 +209,16 @@ def _local_towards(host: str, port: int, family: int = socket.AF_UNSPEC) -> str:
         return str(probe.getsockname()[0])
 
 
-# JOINED keepalive
-# TCP keep-alive probes, which stop a firewall or NAT between two sites from forgetting an idle connection.
-
-IDLE_S = 15
-"""Seconds before the first probe, and between probes. Some firewalls forget a connection after half a minute."""
-PROBES = 40
-"""Unanswered probes after which the connection ends. Ten minutes leave it to the callers' timeouts to end a wait."""
-
-
 def keep_alive(sock: socket.socket) -> None:
-    """Probe the connection while it is idle. The connections that a listening socket accepts inherit this."""
+    """Send TCP keep-alive probes, which stop a firewall or NAT between two sites from forgetting an idle connection.
+
+    The connections that a listening socket accepts inherit this.
+    """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_KEEPIDLE"):  # the system's default is two hours
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, IDLE_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, IDLE_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
-
-
-# JOINED listening
-# Listening sockets, with errors that name the setting to change.
-
-FIRST_UNPRIVILEGED_PORT = 1024
 
 
 def bind(host: str, port: int, setting: str = "") -> socket.socket:
@@ -250,34 +268,8 @@ def privileged_port_remedy(port: int) -> str:
     )
 
 
-def url_of(host: str, port: int, scheme: str = "http") -> str:
-    return f"{scheme}://{bracketed(host)}:{port}"
-
-
-def bracketed(host: str) -> str:
-    """Return the host as it is written before a port: an IPv6 address is in brackets."""
-    return f"[{host}]" if ":" in host else host
-
-
-def port_of(url: SplitResult) -> int:
-    """Return the port of an HTTP or HTTPS URL. Raises ValueError."""
-    return url.port or (443 if url.scheme == "https" else 80)
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether the host is a loopback address."""
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
-# JOINED port_file
-# Publish a server's port in a file.
-
-
 def write_port(path: Path, port: int | str) -> None:
-    """Write the port file atomically. Raises UserError when it cannot be written."""
+    """Publish a server's port in a file, atomically. Raises UserError when it cannot be written."""
     try:
         write_whole(path, [f"{port}\n".encode()])
     except OSError as error:

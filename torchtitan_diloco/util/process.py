@@ -23,8 +23,6 @@ import psutil
 
 from torchtitan_diloco.errors import UserError
 
-# JOINED process
-
 LAUNCHER_PID = "TORCHTITAN_DILOCO_LAUNCHER_PID"
 """Environment variable with the launcher's pid, which must be an ancestor of every process it started."""
 KILL_WAIT_S = 3.0
@@ -153,20 +151,6 @@ def _is_alive(process: psutil.Process) -> bool:
         return False
 
 
-@contextmanager
-def quick_imports() -> Iterator[None]:
-    """Keep the garbage collector away from the long-lived objects that importing torch creates.
-
-    Scanning them repeatedly takes a third of both the import time and the exit time.
-    """
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.freeze()
-        gc.enable()
-
-
 def die_with_parent(number: int = signal.SIGKILL, parent: int | None = None) -> None:
     """Have the kernel send signal `number` to this process when its parent's thread that started it ends.
 
@@ -224,10 +208,6 @@ def _descends_from(ancestor: int) -> bool:
     return pid == ancestor
 
 
-# JOINED user_command
-# Run a command that the user has configured. No shell interprets its words or its variables.
-
-
 class CommandResult(NamedTuple):
     """What went wrong, or "", and the exit code if the command has ended by itself."""
 
@@ -257,7 +237,7 @@ def run_command(
     output: IO[bytes] | int | None = None,
     on_start: Callable[[Child], None] = lambda child: None,
 ) -> CommandResult:
-    """Block until the command has ended.
+    """Run a command that the user has configured, and wait for its end. No shell interprets its words or its variables.
 
     Args:
         timeout: The name and the value of the setting after which the command and its descendants are killed.
@@ -289,3 +269,17 @@ def run_command(
         )
     code = process.returncode
     return CommandResult(f"ended with code {code}" if code else "", code)
+
+
+@contextmanager
+def quick_imports() -> Iterator[None]:
+    """Keep the garbage collector away from the long-lived objects that importing torch creates.
+
+    Scanning them repeatedly takes a third of both the import time and the exit time.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()

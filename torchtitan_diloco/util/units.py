@@ -1,13 +1,18 @@
-"""Format sizes, durations and lists for people."""
+"""Sizes, times and lists as text: format them for people, and parse Slurm durations and timestamps."""
 
 import re
 from collections.abc import Sequence
 from datetime import datetime
 
-# JOINED units
-
 SIZE_UNITS = ((1e15, "PB"), (1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
 TIME_UNITS = ((86400, "days"), (3600, "h"), (60, "min"), (1, "s"))
+
+_SLURM_DURATIONS = (
+    re.compile(r"(?:(?P<days>\d+)-)?(?P<hours>\d+):(?P<minutes>\d+):(?P<seconds>\d+)"),
+    re.compile(r"(?P<days>\d+)-(?P<hours>\d+)(?::(?P<minutes>\d+))?"),
+    re.compile(r"(?P<minutes>\d+)(?::(?P<seconds>\d+))?"),
+)
+_IN_SECONDS = {"days": 86400, "hours": 3600, "minutes": 60, "seconds": 1}
 
 
 def size(nbytes: float) -> str:
@@ -43,20 +48,9 @@ def _significant(value: float, digits: int) -> float:
     return float(f"{value:.{digits}g}")
 
 
-# JOINED times
-# Parse Slurm durations and timestamps.
-
-_FORMS = (
-    re.compile(r"(?:(?P<days>\d+)-)?(?P<hours>\d+):(?P<minutes>\d+):(?P<seconds>\d+)"),
-    re.compile(r"(?P<days>\d+)-(?P<hours>\d+)(?::(?P<minutes>\d+))?"),
-    re.compile(r"(?P<minutes>\d+)(?::(?P<seconds>\d+))?"),
-)
-_IN_SECONDS = {"days": 86400, "hours": 3600, "minutes": 60, "seconds": 1}
-
-
 def seconds(text: str) -> int | None:
     """Parse D-HH:MM:SS, D-HH:MM, D-HH, HH:MM:SS, MM:SS or MM (sbatch(1), --time); None for anything else."""
-    for form in _FORMS:
+    for form in _SLURM_DURATIONS:
         if found := form.fullmatch(text):
             return sum(int(number or 0) * _IN_SECONDS[unit] for unit, number in found.groupdict().items())
     return None

@@ -1,4 +1,4 @@
-"""The installed versions of TorchTitan and PyTorch, found without importing either."""
+"""Check the installed versions of TorchTitan, PyTorch and TorchFT, without importing them."""
 
 import importlib.metadata
 import importlib.util
@@ -10,8 +10,6 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import Finding, UserError
 
-# JOINED versions
-
 INSTALL_03 = 'pip install "torchtitan==0.3.*"'
 INSTALL_04 = 'pip install "torchtitan==0.4.*" "torch==2.16.*"'
 INSTALL_05 = 'pip install "torchtitan==0.5.*" "torch==2.16.*"'
@@ -19,6 +17,17 @@ CONSTRAINTS = Path(__file__).parents[1] / "assets" / "constraints.txt"
 
 MINIMUM_TORCH: dict[tuple[int, ...], tuple[int, ...]] = {(0, 3): (2, 14), (0, 4): (2, 15), (0, 5): (2, 16)}
 """By supported TorchTitan series. TorchTitan itself declares no requirement."""
+
+TORCHFT_INTERFACES = ({"configure"}, {"get_reconfigure_handle", "reconfigure"})
+"""The methods of ``torchft.process_group.ProcessGroup`` in each known interface.
+
+Release 0.2.0 gives a process group its quorum through ``configure``. The nightly builds have ``reconfigure`` instead. Only
+method ``sync`` uses either. The other methods need just the Lighthouse.
+"""
+INSTALL = (
+    'install TorchFT 0.2.0: `pip uninstall torchft-nightly; pip install --force-reinstall --no-deps "torchft==0.2.0"`, '
+    "or build that version from source on aarch64 or Python 3.14"
+)
 
 
 def installed(package: str) -> str:
@@ -51,21 +60,21 @@ def pair_problem(torchtitan: str, torch: str) -> str:
     if _series(torch) >= minimum:
         return ""
     keep = f", or keep this torch with `{INSTALL_03}`" if _series(torch) >= MINIMUM_TORCH[0, 3] else ""
-    wanted = tested_pair()["torch"] if _series(torchtitan) == (0, 3) else "2.16"
+    wanted = _tested_pair()["torch"] if _series(torchtitan) == (0, 3) else "2.16"
     return Finding(
         f"TorchTitan {torchtitan} does not work with torch {torch}",
         f'run `pip install "torch=={wanted}.*"`{keep}',
     )
 
 
-def tested_pair() -> dict[str, str]:
+def _tested_pair() -> dict[str, str]:
     """Return the release series of "torch" and "torchtitan" in the constraints file."""
     return dict(re.findall(r"^(\w+)==(\d+\.\d+)", CONSTRAINTS.read_text(encoding="utf-8"), re.MULTILINE))
 
 
 def untested_note(torchtitan: str, torch: str) -> str:
     """Return a note if these versions are not the tested pair, else "". Unknown versions pass."""
-    pair = tested_pair()
+    pair = _tested_pair()
     is_tested = (_series(torchtitan), _series(torch)) == (_series(pair["torchtitan"]), _series(pair["torch"]))
     if is_tested or not (torchtitan and torch):
         return ""
@@ -86,27 +95,12 @@ def needs_03(setting: str, remedy: str) -> str:
     return Finding(f"{setting}: not supported with TorchTitan {SERIES}", f"{remedy}, or run `{INSTALL_03}`")
 
 
-# JOINED torchft_support
-# Tell whether the installed TorchFT can be used, without importing it.
-#
-# Release 0.2.0 gives a process group its quorum through ``configure``. The nightly builds have ``reconfigure`` instead. Only
-# method ``sync`` uses either. The other methods need just the Lighthouse.
-
-INTERFACES = ({"configure"}, {"get_reconfigure_handle", "reconfigure"})
-"""The methods of ``torchft.process_group.ProcessGroup`` in each known interface."""
-INSTALL = (
-    'install TorchFT 0.2.0: `pip uninstall torchft-nightly; pip install --force-reinstall --no-deps "torchft==0.2.0"`, '
-    "or build that version from source on aarch64 or Python 3.14"
-)
-
-
 def torchft_version() -> str | None:
     """Return the version that ``import torchft`` loads. The nightly builds are a distribution of another name."""
     spec = importlib.util.find_spec("torchft")
     beside = [str(Path(spec.origin).parents[1])] if spec and spec.origin else []
-    for path, name in product(
-        [beside, sys.path], ["torchft-nightly", "torchft"]
-    ):  # an editable build is elsewhere
+    # The metadata of an editable build is not beside its code.
+    for path, name in product([beside, sys.path], ["torchft-nightly", "torchft"]):
         for found in importlib.metadata.distributions(name=name, path=path):
             return found.version
     return None
@@ -114,7 +108,7 @@ def torchft_version() -> str | None:
 
 def interface_problem(methods: Collection[str]) -> Finding | None:
     """Return an error unless these methods of TorchFT's process group include a known interface."""
-    if any(interface.issubset(methods) for interface in INTERFACES):
+    if any(interface.issubset(methods) for interface in TORCHFT_INTERFACES):
         return None
     return unknown_interface("its process group has neither `configure` nor `reconfigure` with handles")
 

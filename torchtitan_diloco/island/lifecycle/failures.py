@@ -1,4 +1,4 @@
-"""Classify recoverable training failures: a full disk or a non-finite loss."""
+"""Detect and classify an island's failures: a full or nearly full disk, a non-finite loss, or a failed thread."""
 
 import re
 import shutil
@@ -23,10 +23,11 @@ from torchtitan_diloco.util.runtime import (
     watching_threads,
 )
 
-# JOINED failures
-
 NOT_FINITE = re.compile(r"Loss is not finite .* at step (\d+)")
 """TorchTitan 0.3.0, ``trainer.py``."""
+
+CHECK_S = 120.0
+"""Interval between two checks of the free disk space."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +56,6 @@ def classify_failure(error: BaseException, folder: Path) -> RecoverableFailure |
                 "tested",
             )
     return None
-
-
-# JOINED thread_watch
-# Pass the failures of a rank's threads to its training loop and to the island's events.
 
 
 @contextmanager
@@ -91,21 +88,19 @@ def _as_exception(error: BaseException) -> Exception:
     return wrapped
 
 
-# JOINED disk_watch
-# Raise an alert while an island's next checkpoint would barely fit on its disk.
-
-CHECK_S = 120.0
-
-
 class DiskWatch:
-    """Watches the file system of the checkpoint ``folder``, and that of the event log.
+    """Raises an alert while the island's next checkpoint would barely fit on its disk.
+
+    It watches the file system of the checkpoint ``folder``, and that of the event log.
 
     Args:
         quotas: Yields the bytes left under each quota on a folder.
     """
 
     def __init__(self, trace: Trace, folder: Path, quotas: Callable[[Path], Iterable[float]]) -> None:
-        self._trace, self._folder, self._quotas = trace, folder, quotas
+        self._trace = trace
+        self._folder = folder
+        self._quotas = quotas
         self._raised = False
 
     def check(self) -> None:

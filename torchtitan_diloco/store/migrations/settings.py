@@ -1,7 +1,7 @@
-"""The run spec in a hub's state.json and in its milestones, as releases before 1.0 stored it.
+"""Migrate the settings and defaults of the runs that began before 1.0.
 
-Those left out newer settings at their defaults, used sentences as keys, and wrapped the layout so that still older hubs
-would reject it.
+Those runs did not store their defaults, so these are derived from the run's edition. Their settings are in model records,
+in a hub's run spec, in the names of a sweep's runs and in the file that `init` wrote.
 """
 
 import json
@@ -14,27 +14,7 @@ from typing import Any
 
 from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS
 
-# JOINED model_record
-# The settings in a model record of format 1.
-
-_FIRST_SEQUENCE = re.compile(r"island (\d+) begins with the sequence (\w+) at data\.loader_ranks = (\d+)")
-
-
-def migrate_record_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
-    settings = dict(stored)
-    if sentence := settings.get("first_sequence"):
-        settings["first_sequence"] = first_sequence_of(sentence)
-    return settings
-
-
-def first_sequence_of(sentence: str) -> dict[str, Any] | None:
-    """Return the ``FirstSequence`` that a sentence describes, if it describes one."""
-    found = _FIRST_SEQUENCE.fullmatch(sentence)
-    return {"island": int(found[1]), "digest": found[2], "loader_ranks": int(found[3])} if found else None
-
-
-# JOINED defaults
-# The defaults of the runs that began before 1.0, which did not store theirs.
+Settings = Mapping[str, Any]
 
 RECORDED = "defaults"
 """The key of a run's defaults in the settings of a model record."""
@@ -57,7 +37,49 @@ _BY_EDITION = (
 _HAS_UNKNOWN_EDITION = "has_unknown_edition"
 """Marks the defaults from a hub that has no milestone yet. Its state does not name the run's edition."""
 
-Settings = Mapping[str, Any]
+_FIRST_SEQUENCE = re.compile(r"island (\d+) begins with the sequence (\w+) at data\.loader_ranks = (\d+)")
+
+_OMITTED = {
+    "model": "dim n_heads n_kv_heads head_dim ffn_dim rope_theta rope_scaling norm_eps max_seq_len tie_embeddings "
+    "expert_bias freeze",
+    "training": "tokens",
+    "data": "assignment loader_ranks held_out",
+    "semi_sync": "apply keep_pace",
+    "semi_sync.outer": "adaptive fade_ratio beta2 eps weight_decay",
+    "semi_sync.merge": "rules ties_density dare_drop iso_c_block device consensus",
+    "semi_sync.codec": "error_decay result result_feedback",
+    "semi_sync.optimizer_state": "exp_avg exp_avg_sq wire",
+    "semi_sync.decoupled": "quorum grace staleness_discount max_staleness apply replay",
+    "semi_sync.gossip": "mix1 mix2 mix2_subset mix2_fraction js_probe_every js_threshold wait_s",
+}
+"""Section -> the keys that were absent while they had the value of ``edition_1``."""
+
+_RENAMED = {
+    "data manifest": "data.manifest",
+    "the model's parameters": "model.fingerprint",
+    "the frozen parameters (start all islands from the same weights, or set island.exchange_frozen on all)": (
+        "model.frozen_checksum"
+    ),
+    "the hash routing tables (give all islands the same checkpoint.initial_load_path)": "model.hash_routing",
+    "the rounding of RDA in release 0.3.0": "replay.unfused_rda",
+    'the chat encoding (None = training.chat_encoding "torchtitan", as before 0.4.0)': "training.chat_encoding",
+    'the setting data.held_out_from (None = "end", as before 0.6.0)': "data.held_out_from",
+}
+_IDENTITY = "the model's identity is "
+_BUFFERS = 'the averaged buffers (None = island.buffers "outer_step", as before 0.9.0)'
+_DROPPED = ("the arithmetic of slots", "the feature ", "semi_sync.guard.")
+"""Prefixes of the keys that are no longer compared."""
+
+_ADAPTIVE = ("semi_sync.outer.lr", "semi_sync.outer.momentum")
+"""Without an edition, these were the only defaults that followed from other settings."""
+_SYNC_EVERY = "semi_sync.sync_every"
+_TIMEOUTS = (
+    "transport.exchange_timeout_s",
+    "lighthouse.heartbeat_timeout_s",
+    "lighthouse.patience_s",
+    "hub.heartbeat_timeout_s",
+)
+"""In edition 2, gossip and sync had the schema's values for these."""
 
 
 @cache
@@ -145,42 +167,26 @@ def _dotted(tables: Settings, prefix: str = "") -> dict[str, Any]:
     return found
 
 
-# JOINED settings
-
-_OMITTED = {
-    "model": "dim n_heads n_kv_heads head_dim ffn_dim rope_theta rope_scaling norm_eps max_seq_len tie_embeddings "
-    "expert_bias freeze",
-    "training": "tokens",
-    "data": "assignment loader_ranks held_out",
-    "semi_sync": "apply keep_pace",
-    "semi_sync.outer": "adaptive fade_ratio beta2 eps weight_decay",
-    "semi_sync.merge": "rules ties_density dare_drop iso_c_block device consensus",
-    "semi_sync.codec": "error_decay result result_feedback",
-    "semi_sync.optimizer_state": "exp_avg exp_avg_sq wire",
-    "semi_sync.decoupled": "quorum grace staleness_discount max_staleness apply replay",
-    "semi_sync.gossip": "mix1 mix2 mix2_subset mix2_fraction js_probe_every js_threshold wait_s",
-}
-"""Section -> the keys that were absent while they had the value of ``edition_1``."""
-
-_RENAMED = {
-    "data manifest": "data.manifest",
-    "the model's parameters": "model.fingerprint",
-    "the frozen parameters (start all islands from the same weights, or set island.exchange_frozen on all)": (
-        "model.frozen_checksum"
-    ),
-    "the hash routing tables (give all islands the same checkpoint.initial_load_path)": "model.hash_routing",
-    "the rounding of RDA in release 0.3.0": "replay.unfused_rda",
-    'the chat encoding (None = training.chat_encoding "torchtitan", as before 0.4.0)': "training.chat_encoding",
-    'the setting data.held_out_from (None = "end", as before 0.6.0)': "data.held_out_from",
-}
-_IDENTITY = "the model's identity is "
-_BUFFERS = 'the averaged buffers (None = island.buffers "outer_step", as before 0.9.0)'
-_DROPPED = ("the arithmetic of slots", "the feature ", "semi_sync.guard.")
-"""Prefixes of the keys that are no longer compared."""
+def migrate_record_settings(stored: Settings) -> dict[str, Any]:
+    """Return the settings in a model record of format 1 in today's form."""
+    settings = dict(stored)
+    if sentence := settings.get("first_sequence"):
+        settings["first_sequence"] = _first_sequence_of(sentence)
+    return settings
 
 
-def migrate_terms(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the JSON of a ``RunSpec``, without its defaults. Raises ValueError, KeyError or TypeError if malformed."""
+def _first_sequence_of(sentence: str) -> dict[str, Any] | None:
+    """Return the ``FirstSequence`` that a sentence describes, if it describes one."""
+    found = _FIRST_SEQUENCE.fullmatch(sentence)
+    return {"island": int(found[1]), "digest": found[2], "loader_ranks": int(found[3])} if found else None
+
+
+def migrate_terms(stored: Settings) -> dict[str, Any]:
+    """Return the JSON of a ``RunSpec``, without its defaults, from a hub's state.json or milestone.
+
+    Releases before 1.0 left out newer settings at their defaults, used sentences as keys, and wrapped the layout so that
+    still older hubs would reject it. Raises ValueError, KeyError or TypeError if the spec is malformed.
+    """
     layout = dict(stored)
     for wrapper in ("requires", "budgeted", "with_result_encoding"):
         layout |= layout.get(wrapper, {})
@@ -198,7 +204,7 @@ def migrate_terms(stored: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def migrate_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+def migrate_settings(stored: Settings) -> dict[str, Any]:
     """Return the settings that an island with the same values compares today."""
     omitted = (f"{section}.{name}" for section, names in _OMITTED.items() for name in names.split())
     settings = {key: edition_1()[key] for key in omitted}
@@ -218,27 +224,11 @@ def _entry(key: str, value: Any) -> dict[str, Any]:
         return {}
     if key.startswith(_IDENTITY):
         return {"model.identity": json.loads(key.removeprefix(_IDENTITY))}
-    if first := first_sequence_of(key):
+    if first := _first_sequence_of(key):
         return {"data.first_sequence": first}
     if key == _BUFFERS and (found := re.fullmatch(r"(\d+) with the digest (\w+)", value)):
         return {"model.averaged_buffers": {"count": int(found[1]), "digest": found[2]}}
     return {_RENAMED.get(key, key): value}
-
-
-# JOINED sweep_runs
-# The settings of a sweep's runs before 1.0, whose digest named them.
-
-_SOURCES = "data.sources"
-_ADAPTIVE = ("semi_sync.outer.lr", "semi_sync.outer.momentum")
-"""Without an edition, these were the only defaults that followed from other settings."""
-_SYNC_EVERY = "semi_sync.sync_every"
-_TIMEOUTS = (
-    "transport.exchange_timeout_s",
-    "lighthouse.heartbeat_timeout_s",
-    "lighthouse.patience_s",
-    "hub.heartbeat_timeout_s",
-)
-"""In edition 2, gossip and sync had the schema's values for these."""
 
 
 def edition_2(*, is_adaptive: bool, is_gossip: bool, keeps_pace: bool) -> dict[str, Any]:
@@ -255,7 +245,7 @@ def settings_before_1_0(
     edition: int,
     sync_every: int,
 ) -> dict[str, str]:
-    """Convert the settings that are hashed today. All values are TOML text.
+    """Convert the settings of a sweep's run to those whose digest named it before 1.0. All values are TOML text.
 
     Args:
         sources: The fields of each [[data.sources]] table that differ from their defaults, and ``bos``.
@@ -273,7 +263,7 @@ def settings_before_1_0(
     if edition == 2:
         found["job.edition"] = "2"
     if sources:
-        found[_SOURCES] = f"[{', '.join(map(_source, sources))}]"
+        found["data.sources"] = f"[{', '.join(map(_source, sources))}]"
     return {f"syncer{key[3:]}" if key.startswith("hub.") else key: text for key, text in found.items()}
 
 
@@ -286,12 +276,11 @@ def _source(fields: Mapping[str, str]) -> str:
     return f"{{{', '.join(shown)}}}"
 
 
-# JOINED starting_file
-# The file that `init --text` of 0.6.0 wrote, which a notebook's `api.init` must recognize to resume its run.
+def text_of_0_6(written: Settings, recipe: Settings) -> str | None:
+    """Return the text for which `init --text` of 0.6.0 wrote these tables from the ``recipe``, or None if it did not.
 
-
-def text_of_0_6(written: Mapping[str, Any], recipe: Mapping[str, Any]) -> str | None:
-    """Return the text for which that release wrote these tables from the ``recipe``, or None if it did not."""
+    A notebook's `api.init` must recognize that file to resume its run.
+    """
     description = recipe["job"]["description"].replace("the bundled text", "your text")
     if written["job"]["description"] != description:
         return None
