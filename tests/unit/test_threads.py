@@ -30,7 +30,7 @@ from torchtitan_diloco.util.runtime import (
     start_thread,
 )
 
-ROOT = Path(runtime.__file__).parent
+ROOT = Path(runtime.__file__).parents[1]
 THREADS = {
     "Thread",
     "Timer",
@@ -42,7 +42,7 @@ THREADS = {
 POOLS = {"ThreadPoolExecutor", "ThreadPool"}
 FUTURES = {"in_background", "submit", "create_task", "ensure_future", "run_in_executor"}
 
-STARTS_THREADS = {"runtime.py", "standalone/forward.py", "standalone/mirror.py"}
+STARTS_THREADS = {"util/runtime.py", "standalone/forward.py", "standalone/mirror.py"}
 """The standalone scripts run without the package. Their threads end their counterparts' waits themselves."""
 HAS_POOL = {
     "titan/checkpoint/milestones.py", "data/file_progress.py", "exchange/gossip/session.py", "exchange/heal.py",

@@ -53,7 +53,7 @@ def on_two_ranks(simulator: dict[str, str], tmp_path: Path) -> Run:
 
 def staged_round_trips(*, fault: str) -> str:
     """Move values through both stagers, as slots and saves do. Return what went wrong, or ""."""
-    from torchtitan_diloco.island import staging
+    from torchtitan_diloco.island import staging as stagers
 
     if fault:
         place, old, new = FAULTS[fault]
@@ -63,7 +63,7 @@ def staged_round_trips(*, fault: str) -> str:
         exec(source.replace(old, new), vars(module))
     torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
     weights = torch.zeros(4, device="sim")
-    staging, stager = staging.Staging(weights.device), staging.KeptCopy(pinned=True)
+    staging, stager = stagers.Staging(weights.device), staging.KeptCopy(pinned=True)
     try:
         host = ThreadPoolExecutor(1).submit(staging.allocate, 4).result()
         with staging.pushing():

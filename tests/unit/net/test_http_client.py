@@ -173,7 +173,7 @@ def test_no_other_module_creates_a_client() -> None:
         r"httpx\.(Client|AsyncClient|get|post|put|request|stream)\(|AcyclicClient|urlopen"
         r"|(import|from) (http\.client|httpcore|urllib3|requests)\b"
     )
-    sources = {path: path.read_text() for path in own.parents[1].rglob("*.py")}
+    sources = {path: path.read_text() for path in own.parents[2].rglob("*.py")}
     # A client with an ASGI transport calls the server in its own process.
     assert [
         path for path, text in sources.items() if creates.search(text) and "ASGITransport" not in text

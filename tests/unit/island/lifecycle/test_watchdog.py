@@ -101,7 +101,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.island.lifecycle.watchdog import StackWriter
 folder, flag = Path(sys.argv[1]), DrainFlag()
-watchdog.LOOK_S, watchdog.STACKS_S = 0.02, 0.2
+watchdog.LOOK_S, watchdog.STACKS_POLL_S = 0.02, 0.2
 StackWriter(folder, 0, 0.05).start()
 
 def waits_for_ever():
