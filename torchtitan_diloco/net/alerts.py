@@ -1,7 +1,7 @@
-"""Send a message when an alert is raised, when it ends and when the run finishes, for the hub and for `run`.
+"""Notify an operator's webhook or command of a run's alerts and its end, and ping a watchdog while the hub serves.
 
-Each receiver has a queue and a thread of its own. The open alerts and the queues are stored before anything is sent, so a
-restart neither repeats nor loses a message. Only a kill during a delivery repeats that one message, with the same id.
+The hub and `run` send a message when an alert is raised, when it ends and when the run finishes. Its text may come from
+any island, so it is never interpreted.
 """
 
 import asyncio
@@ -39,15 +39,27 @@ from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
-# JOINED alert_receivers
-# Deliver one message to a webhook or a command. The text may come from any island, so it is never interpreted.
-
 WEBHOOK, COMMAND = "alerts.webhook_file", "alerts.command"
 PING = "alerts.ping_file"
 LONGEST_TEXT = 2000
 """Characters of a message. Chat servers reject or split longer posts."""
 _WORKFLOW = re.compile(r"/triggers/[^/]+/paths/invoke/?$")
 """The path of a Microsoft Teams workflow. Its host has changed several times."""
+
+FIRST_RETRY_S, LONGEST_RETRY_S = 1.0, 300.0
+LONGEST_QUEUE = 200
+CLOSE_S = 10.0
+"""Time for the last deliveries at exit. The next start sends the rest."""
+RELEARN_S = 900.0
+"""Time after a restart in which the absence of an alert may only mean that its evidence has yet to arrive."""
+OF_RUNNING_ISLANDS = ("diverged", "held_out", "outlier", "optimizer", "no_merge")
+"""The kinds whose rules depend on which islands are running."""
+AMEND = "amend"
+"""The hub's alert of this kind lists lost requests. It is sent again when the list changes, even after the run's end."""
+CLEAN_UP = (
+    "now back up the hub once more and stop it. At each site, run `slurm cancel`, remove the run's lines with "
+    "`crontab -e`, and kill any `forward` or `mirror` (docs/guides/hub.md#after-the-run)"
+)
 
 Event = Literal["raised", "cleared", "finished", "stopped", "test"]
 
@@ -69,13 +81,19 @@ class Message(msgspec.Struct, frozen=True):
         return plain(f"[{self.run}] {'' if self.event == 'raised' else f'{self.event}: '}{text}")
 
 
+Receiver = Callable[[Message], None]
+"""Blocks until the message is delivered. Raises UserError, which never quotes the webhook's URL."""
+
+
 def plain(text: str) -> str:
     """Return text without line breaks or control characters, cut to ``LONGEST_TEXT``."""
     return printable(text if len(text) <= LONGEST_TEXT else text[: LONGEST_TEXT - 3] + "...")
 
 
-Receiver = Callable[[Message], None]
-"""Blocks until the message is delivered. Raises UserError, which never quotes the webhook's URL."""
+def new_message(
+    run: str, event: Event, text: str, kind: str | None = None, island: int | None = None
+) -> Message:
+    return Message(uuid.uuid4().hex, time.time(), plain(run), event, plain(text), kind, island)
 
 
 def receivers_of(config: AlertsConfig, show_output: bool = False, check: bool = True) -> dict[str, Receiver]:
@@ -91,7 +109,7 @@ def receivers_of(config: AlertsConfig, show_output: bool = False, check: bool = 
     if config.command:
         if check:
             require_program(COMMAND, config.command)
-        found[COMMAND] = partial(_run, config.command, config.timeout_s, show_output)
+        found[COMMAND] = partial(_send_to_command, config.command, config.timeout_s, show_output)
     return found
 
 
@@ -102,11 +120,6 @@ def check_receivers(config: AlertsConfig) -> None:
         _read_url(config.ping_file, PING)
 
 
-def ping(config: AlertsConfig) -> None:
-    """Request the URL of ``config.ping_file``. Raises UserError, which never quotes it."""
-    _request(PING, config.ping_file, config.timeout_s, None)
-
-
 def chat_text(line: str) -> str:
     """Quote a line so that Slack and Mattermost make no formatting, labelled link or mention of it."""
     escaped = html.escape(line, quote=False).replace("```", "'''").replace("@", "@\N{ZERO WIDTH SPACE}")
@@ -115,7 +128,7 @@ def chat_text(line: str) -> str:
 
 def _read_url(path: str, setting: str = WEBHOOK) -> str:
     url = read_private(path, setting, "the webhook's URL").removeprefix("\N{BYTE ORDER MARK}").strip()
-    with suppress(httpx.InvalidURL, ValueError):
+    with suppress(httpx.InvalidURL, ValueError):  # their text may quote the URL
         parts = httpx.URL(url)
         if re.fullmatch(r"https?://\S+", url) and parts.host and 0 <= (parts.port or 0) <= 65535:
             return url
@@ -169,7 +182,7 @@ def _cause(error: BaseException) -> str:
     return type(error).__name__
 
 
-def _run(command: list[str], timeout_s: float, show_output: bool, message: Message) -> None:
+def _send_to_command(command: list[str], timeout_s: float, show_output: bool, message: Message) -> None:
     fields = {name: getattr(message, name) for name in ("id", "run", "event", "kind", "island")}
     environment = os.environ | {
         f"DILOCO_ALERT_{name.upper()}": "" if value is None else plain(str(value))
@@ -177,33 +190,14 @@ def _run(command: list[str], timeout_s: float, show_output: bool, message: Messa
     }
     output = None if show_output else subprocess.DEVNULL
     timeout = "alerts.timeout_s", timeout_s
-    if problem := run_command(
-        command, environment, timeout, text=f"{message.line()}\n", output=output
-    ).problem:
+    result = run_command(command, environment, timeout, text=f"{message.line()}\n", output=output)
+    if problem := result.problem:
         remedy = "" if show_output else "; `torchtitan-diloco alerts test` shows its output"
         raise UserError(f"{COMMAND}: {program_of(command)} {problem}{remedy}")
 
 
-# JOINED alerts
-
-FIRST_RETRY_S, LONGEST_RETRY_S = 1.0, 300.0
-LONGEST_QUEUE = 200
-CLOSE_S = 10.0
-"""Time for the last deliveries at exit. The next start sends the rest."""
-RELEARN_S = 900.0
-"""Time after a restart in which the absence of an alert may only mean that its evidence has yet to arrive."""
-OF_RUNNING_ISLANDS = ("diverged", "held_out", "outlier", "optimizer", "no_merge")
-"""The kinds whose rules depend on which islands are running."""
-AMEND = "amend"
-"""The hub's alert of this kind lists lost requests. It is sent again when the list changes, even after the run's end."""
-CLEAN_UP = (
-    "now back up the hub once more and stop it. At each site, run `slurm cancel`, remove the run's lines with "
-    "`crontab -e`, and kill any `forward` or `mirror` (docs/guides/hub.md#after-the-run)"
-)
-
-
 class Stored(msgspec.Struct):
-    """The contents of the file.
+    """The contents of ``AlertPush``'s file.
 
     Attributes:
         open: The messages that raised the alerts which have not ended.
@@ -216,12 +210,6 @@ class Stored(msgspec.Struct):
     queues: dict[str, list[Message]] = {}
 
 
-def new_message(
-    run: str, event: Event, text: str, kind: str | None = None, island: int | None = None
-) -> Message:
-    return Message(uuid.uuid4().hex, time.time(), plain(run), event, plain(text), kind, island)
-
-
 def ignore_warning(config: AlertsConfig) -> str:
     """Return a warning for a probable typo. It is no error, because plug-ins have kinds of their own."""
     unknown = set(config.ignore) - set(KINDS)
@@ -229,7 +217,11 @@ def ignore_warning(config: AlertsConfig) -> str:
 
 
 class AlertPush:
-    """Turns successive views of a run into messages. Its methods may wait for the disk, but not for a receiver."""
+    """Turns successive views of a run into messages. Its methods may wait for the disk, but not for a receiver.
+
+    Each receiver has a queue and a thread of its own. The open alerts and the queues are stored before anything is sent, so
+    a restart neither repeats nor loses a message. Only a kill during a delivery repeats that one message, with the same id.
+    """
 
     def __init__(
         self, config: AlertsConfig, name: str, file: Path | None,
@@ -237,14 +229,20 @@ class AlertPush:
     ) -> None:  # fmt: skip
         """Load ``file``, if any, and start sending. ``name`` is the run's. Messages wait for an unusable receiver."""
         receivers = receivers_of(config, check=False)
-        self._config, self._name, self._warn, self._now = config, name, warn, now
-        self._file, self._is_unsaved = file, False
-        self._changed, self._closing = threading.Condition(), threading.Event()
+        self._config = config
+        self._name = name
+        self._warn = warn
+        self._now = now
+        self._file = file
+        self._is_unsaved = False
+        self._changed = threading.Condition()
+        self._closing = threading.Event()
         self._stored = stored = self._load()
         stored.open = [each for each in stored.open if each.kind not in config.ignore]
         # A new receiver learns of the open alerts, whose ends it will get.
         stored.queues = {setting: stored.queues.get(setting, list(stored.open)) for setting in receivers}
-        self._inherited, self._began = {each.id for each in stored.open}, now()
+        self._inherited = {each.id for each in stored.open}
+        self._began = now()
         if warning := ignore_warning(config):
             warn(warning)
         self._threads = [
@@ -279,9 +277,8 @@ class AlertPush:
                 if key not in known
             ]
             stored.open = [each for each in stored.open if each not in over] + raised
-            news = [
-                replace(each, id=f"{each.id}-cleared", time=time.time(), event="cleared") for each in over
-            ] + raised
+            news = [replace(one, id=f"{one.id}-cleared", time=time.time(), event="cleared") for one in over]
+            news += raised
             if is_finished(run) and (finish := _finish_of(run)) != stored.finish:
                 stored.finish = finish
                 news.append(new_message(self._name, "finished", _describe_finish(run, stored.open)))
@@ -292,7 +289,8 @@ class AlertPush:
         """Raise an alert unless it is open, and leave the others as they are. A later ``observe`` ends it."""
         with self._changed:
             if kind not in (*self._config.ignore, *(each.kind for each in self._stored.open)):
-                self._stored.open.append(message := new_message(self._name, "raised", text, kind))
+                message = new_message(self._name, "raised", text, kind)
+                self._stored.open.append(message)
                 self._queue([message])
 
     def stopped(self, why: str) -> None:
@@ -338,13 +336,16 @@ class AlertPush:
         self._changed.notify_all()
 
     def _deliver(self, setting: str, receiver: Receiver) -> None:
-        queue, pause_s, problem = self._stored.queues[setting], FIRST_RETRY_S, ""
+        queue = self._stored.queues[setting]
+        pause_s = FIRST_RETRY_S
+        problem = ""
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: queue or self._closing.is_set())
                 if not queue:
                     return
-                message, is_last_try = queue[0], self._closing.is_set()
+                message = queue[0]
+                is_last_try = self._closing.is_set()
             try:
                 receiver(message)
             except UserError as error:
@@ -353,9 +354,11 @@ class AlertPush:
                 if is_last_try:
                     return
                 self._closing.wait(pause_s)
-                pause_s, problem = min(2 * pause_s, LONGEST_RETRY_S), str(error)
+                pause_s = min(2 * pause_s, LONGEST_RETRY_S)
+                problem = str(error)
                 continue
-            pause_s, problem = FIRST_RETRY_S, ""
+            pause_s = FIRST_RETRY_S
+            problem = ""
             with self._changed:
                 if message in queue:
                     queue.remove(message)
@@ -388,9 +391,8 @@ def _finish_of(run: Run) -> str:
     done = _done(run).values()
     generation = max((each for one in done for each in one.rollbacks), default=0)
     slot = max(one.last_slot for one in done)
-    return f"generation {generation}, " + (
-        f"slot {slot}" if slot >= 0 else f"step {max(one.totals.step for one in done)}"
-    )
+    position = f"slot {slot}" if slot >= 0 else f"step {max(one.totals.step for one in done)}"
+    return f"generation {generation}, {position}"
 
 
 def _done(run: Run) -> dict[int, Summary]:
@@ -412,12 +414,16 @@ def _describe_finish(run: Run, alerts: Sequence[Message]) -> str:
     return "; ".join(parts)
 
 
-# JOINED pings
-# Ping the URL of ``alerts.ping_file`` while the hub serves, so that a service elsewhere notices when it stops.
+def ping(config: AlertsConfig) -> None:
+    """Request the URL of ``config.ping_file``. Raises UserError, which never quotes it."""
+    _request(PING, config.ping_file, config.timeout_s, None)
 
 
 class Pings:
-    """The event loop starts each ping, so a hub with a blocked loop sends none."""
+    """Pings the URL of ``alerts.ping_file`` while the hub serves, so that a service elsewhere notices when it stops.
+
+    The event loop starts each ping, so a hub with a blocked loop sends none.
+    """
 
     def __init__(self, config: AlertsConfig) -> None:
         self._config = config

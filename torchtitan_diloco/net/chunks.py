@@ -1,4 +1,4 @@
-"""Transfer payloads over several HTTP connections in chunks, each a short retryable request."""
+"""Transfer payloads over several HTTP connections in chunks, each a short retryable request, and limit their rate."""
 
 import threading
 import time
@@ -14,8 +14,6 @@ from torchtitan_diloco.errors import drop_tracebacks
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.sharded import visit_bytes
 
-# JOINED chunks
-
 CHUNK = 4 << 20  # payload bytes per request
 SMALLEST_CHUNK = 256 << 10
 GROW_AFTER = 16  # chunks without a failure before the size doubles
@@ -23,16 +21,15 @@ MAX_GROW_AFTER = 1024
 CHUNK_S = 60.0  # timeout for a chunk, however slow the link
 CONNECT_S = 10.0
 
-
-class Unreachable(Exception):
-    """Retryable failure: the server or an intermediary did not respond correctly."""
-
-
 Request = Callable[[int, memoryview], str | None]
 """Fill the memory with the bytes from an offset on, and return their checksum as it was sent. Raises Unreachable.
 
 For a sharded tensor it is pickled, and runs on the gateway that holds the range.
 """
+
+
+class Unreachable(Exception):
+    """Retryable failure: the server or an intermediary did not respond correctly."""
 
 
 class Chunks:
@@ -86,7 +83,7 @@ class Chunks:
                 except RuntimeError as error:  # another thread has closed the pool
                     raise Unreachable("the connection has been closed") from error
                 for future in futures:
-                    with suppress(CancelledError):
+                    with suppress(CancelledError):  # ``close`` has cancelled the stream
                         future.result()  # so that none of them writes into what the next attempt reads
                 if not errors:
                     continue
@@ -147,14 +144,10 @@ def _total(ranges: Iterable[tuple[int, int]]) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
-# JOINED rate_limit
-# Token bucket that rate-limits payload traffic, to spare a shared link and the CPU.
-
-
 class TokenBucket:
     """Lets ``rate`` bytes per second through on average, and ``burst_s`` seconds' worth at once. Thread-safe.
 
-    rate 0 means no limit. clock and sleep are given in tests.
+    The limit spares a shared link and the CPU. A ``rate`` of 0 means no limit. Tests pass ``clock`` and ``sleep``.
     """
 
     def __init__(

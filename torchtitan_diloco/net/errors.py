@@ -1,4 +1,7 @@
-"""Errors for rejected hub requests. A rejected request never changes the hub's state."""
+"""Errors for rejected hub requests, and the checks of a message's structure that raise them.
+
+A rejected request never changes the hub's state.
+"""
 
 import json
 from typing import Any, Literal, TypeVar
@@ -9,8 +12,6 @@ from torchtitan_diloco import __version__
 from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.outer.description import parse_description
 from torchtitan_diloco.outer.spec import RunDefaults
-
-# JOINED errors
 
 Kind = Literal[
     "malformed", "refused", "stranger", "gone", "forbidden", "unseated", "untrusted", "busy", "rolled_back", "other_run",
@@ -25,6 +26,10 @@ retry later. rolled_back: the run was rolled back past the sender's state, so it
 other_run: the server belongs to another run. other_release: it has another protocol number. other_defaults: the island
 must read its file again with the run's defaults.
 """
+
+DEEPEST = 16  # maximum nesting depth
+
+T = TypeVar("T")
 
 
 class RequestError(Exception):
@@ -48,7 +53,7 @@ class RequestError(Exception):
         self.protocol = protocol
         self.version = version
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         """Gateways pickle their errors for rank 0."""
         return RequestError, (self.kind, str(self)), self.__dict__
 
@@ -59,14 +64,6 @@ class Busy(RequestError):
     def __init__(self, reason: str, retry_s: float) -> None:
         super().__init__("busy", reason)
         self.retry_s = retry_s
-
-
-# JOINED validation
-# Validate the structure of messages before they reach the hub.
-
-DEEPEST = 16  # maximum nesting depth
-
-T = TypeVar("T")
 
 
 def message(body: bytes) -> dict[str, Any]:
@@ -83,9 +80,9 @@ def message(body: bytes) -> dict[str, Any]:
         raise RequestError("malformed", f"the body is not valid JSON: {error}") from None
     if not isinstance(data, dict):
         raise RequestError("malformed", "the body is not a JSON object")
-    level: list[Any] = [data]
+    level: list[object] = [data]
     for _ in range(DEEPEST):
-        level = [child for value in level for child in children(value)]
+        level = [child for value in level for child in _children(value)]
     if level:
         raise RequestError("malformed", f"the body has more than {DEEPEST} levels")
     return data
@@ -99,7 +96,7 @@ def decoded(body: bytes, schema: type[T], name: str) -> T:
         raise RequestError("malformed", f"invalid {name}: {error}") from None
 
 
-def children(value: Any) -> list[Any]:
+def _children(value: object) -> list[object]:
     if isinstance(value, dict):
         return list(value.values())
     return value if isinstance(value, list) else []

@@ -1,4 +1,8 @@
-"""The messages of `torchtitan-diloco rollback`, its client for a hub, and how commands learn of it from a Lighthouse."""
+"""The messages and clients of the commands that address a hub without joining its run.
+
+These are `rollback`, `amend URL` and `hub evict`, and the request for the run spec. Without a hub, commands learn of a
+rollback from the Lighthouse.
+"""
 
 import logging
 from collections import Counter
@@ -30,14 +34,21 @@ from torchtitan_diloco.util.schema import Natural
 
 logger = logging.getLogger(__name__)
 
-# JOINED hub_commands
-
 ROLLBACK_ROUTE = "/rollback"
-ASK_S = 5.0
+AMENDMENTS_ROUTE = "/amendments"
+TERMS_ROUTE = "/terms"
+
+TIMEOUT_S = 5.0  # of the requests for the run spec and for the Lighthouse's marks
 CANNOT_SKIP = (
     "--skip-data: the run has recorded no data positions, as before release 1.0 without [[data.sources]]; to skip the data "
     "anyway, roll back without this option while the islands train, because their loaders then keep their positions"
 )
+CHOICES = (
+    f"you can change {', '.join(key for key in AMENDABLE if key not in (WEIGHTS, LR_SCALE))}; --weights sets the "
+    "weights of the data, and --lr-scale scales the inner learning rate"
+)
+
+T = TypeVar("T")
 
 
 class RollbackRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -90,25 +101,9 @@ class History(msgspec.Struct, frozen=True):
     def of(cls, found: list[tuple[Target, str]], rollbacks: tuple[Rollback, ...], remedy: str) -> "History":
         """``found`` has each target with its damage, or with ""."""
         found = sorted(found, key=lambda pair: pair[0].step)
-        return cls(
-            [one for one, why in found if not why], rollbacks, remedy, [pair for pair in found if pair[1]]
-        )
-
-
-def ask_lighthouse(config: RunConfig, island: int, folder: Path, checkpoints: Path) -> None:
-    """Store in an island's folder what has happened to the run since its last job. Without an answer, the folder stands."""
-    if not needs_lighthouse(config) or (state := newest_state(checkpoints)) is None:
-        return
-    try:
-        address = moved_address(config) or config.lighthouse.address
-        replicas = replica_ids(address, ASK_S) if address else []
-    except (Resumable, UserError) as error:
-        logger.info("a rollback at another site would go unnoticed: %s", error)
-        return
-    marks = marks_of_run(replicas, config.job.name)
-    began = (origin_of(state) or UNKNOWN).began
-    held = standing(generation_of(state), tokens_of(state))
-    store_news(folder, with_news(read_news(folder), marks, island, began, held))
+        usable = [target for target, why in found if not why]
+        damaged = [(target, why) for target, why in found if why]
+        return cls(usable, rollbacks, remedy, damaged)
 
 
 class RemoteRollback(RemoteRun):
@@ -127,18 +122,6 @@ class RemoteRollback(RemoteRun):
     def _decode(self, response: httpx.Response) -> History:
         unknown = "cannot roll back; give the address of a hub, or upgrade that hub"
         return self._reply(response, History, unknown, "use --list to check whether the run was rolled back")
-
-
-# JOINED amendments
-# The messages of `torchtitan-diloco amend URL`, and its client.
-
-T = TypeVar("T")
-
-AMENDMENTS_ROUTE = "/amendments"
-CHOICES = (
-    f"you can change {', '.join(key for key in AMENDABLE if key not in (WEIGHTS, LR_SCALE))}; --weights sets the "
-    "weights of the data, and --lr-scale scales the inner learning rate"
-)
 
 
 class AmendRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -192,19 +175,13 @@ class RemoteAmendments(RemoteRun):
 
     def request(self, changes: dict[str, Any]) -> Entry:
         """Return once the hub has stored the request."""
-        return self._decode(
-            self._send("POST", AMENDMENTS_ROUTE, json=msgspec.to_builtins(AmendRequest(changes))), Entry
-        )
+        response = self._send("POST", AMENDMENTS_ROUTE, json=msgspec.to_builtins(AmendRequest(changes)))
+        return self._decode(response, Entry)
 
     def _decode(self, response: httpx.Response, kind: type[T]) -> T:
         unknown = "takes no amendments; give the address of a hub, upgrade that hub, or run amend at a site"
-        return self._reply(
-            response, kind, unknown, "use --list to check whether the hub has received the request"
-        )
-
-
-# JOINED eviction
-# The client of `torchtitan-diloco hub evict`.
+        remedy = "use --list to check whether the hub has received the request"
+        return self._reply(response, kind, unknown, remedy)
 
 
 class RemoteEviction(RemoteRun):
@@ -219,13 +196,6 @@ class RemoteEviction(RemoteRun):
             raise UserError(f"{self._url} is not a hub (HTTP {response.status_code}); give the hub's address")
         if not response.is_success:
             raise UserError(f"{response.json()['error']}; `status` lists the islands")
-
-
-# JOINED run_terms
-# Ask a hub for the run's settings, without joining the run.
-
-TERMS_ROUTE = "/terms"
-TIMEOUT_S = 5.0
 
 
 def fetch_terms(config: RunConfig) -> dict[str, Any]:
@@ -260,3 +230,19 @@ def _terms_in(response: httpx.Response, url: str, island: int) -> dict[str, Any]
     if not response.is_success:
         raise UserError(f"{url} refuses island {island}: {reply['error']}")
     return reply if "terms" in reply else {}
+
+
+def ask_lighthouse(config: RunConfig, island: int, folder: Path, checkpoints: Path) -> None:
+    """Store in an island's folder what has happened to the run since its last job. Without an answer, the folder stands."""
+    if not needs_lighthouse(config) or (state := newest_state(checkpoints)) is None:
+        return
+    try:
+        address = moved_address(config) or config.lighthouse.address
+        replicas = replica_ids(address, TIMEOUT_S) if address else []
+    except (Resumable, UserError) as error:
+        logger.info("a rollback at another site would go unnoticed: %s", error)
+        return
+    marks = marks_of_run(replicas, config.job.name)
+    began = (origin_of(state) or UNKNOWN).began
+    held = standing(generation_of(state), tokens_of(state))
+    store_news(folder, with_news(read_news(folder), marks, island, began, held))

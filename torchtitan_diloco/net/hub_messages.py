@@ -1,4 +1,7 @@
-"""Run spec, join request and slot record. Islands supply the spec, so the hub needs neither model nor TOML."""
+"""What islands and the hub exchange about a run: its spec, join requests, slot records and the keys of its states.
+
+Islands supply the spec, so the hub needs neither model nor TOML.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -66,8 +69,6 @@ from torchtitan_diloco.outer.spec import (
 from torchtitan_diloco.outer.state import FragmentState, OuterState
 from torchtitan_diloco.store.migrations.records import migrate_slot_record
 from torchtitan_diloco.util.schema import LARGEST, convert
-
-# JOINED hub_messages
 
 RETRY_S = 1.0
 MOST_FRAGMENTS, MOST_VALUES = 10_000, 1 << 40
@@ -237,18 +238,16 @@ class RunSpec:
 
     @property
     def budget(self) -> Budget | None:
-        return (
-            Budget.of(self.settings[TOKENS], self.overlap, self.hub_clock)
-            if self.settings.get(TOKENS)
-            else None
-        )
+        tokens = self.settings.get(TOKENS)
+        return Budget.of(tokens, self.overlap, self.hub_clock) if tokens else None
 
     @property
     def hub_clock(self) -> bool:
         return method_traits(self.settings["semi_sync.method"]).hub_clock
 
     def clock(self) -> SlotClock:
-        every, steps = self.settings["semi_sync.sync_every"], self.settings["training.steps"]
+        every = self.settings["semi_sync.sync_every"]
+        steps = self.settings["training.steps"]
         return SlotClock(every, steps, len(self.sizes)).with_budget(self.budget)
 
     def blank(self) -> OuterState:
@@ -299,22 +298,22 @@ class RunSpec:
 
     def carry(self, state: OuterState) -> OuterState | None:
         """Convert a state from another spec to this one. Return None if it is incompatible."""
-        new, old = self.blank(), state
-        sizes = tuple(old.sizes)
-        same_state = new.optimizer.state_names == old.optimizer.state_names
-        same_data = self.is_elastic or (self.hand_over == old.hand_over and old.leases is None)
+        new = self.blank()
+        sizes = tuple(state.sizes)
+        same_state = new.optimizer.state_names == state.optimizer.state_names
+        same_data = self.is_elastic or (self.hand_over == state.hand_over and state.leases is None)
         if sizes != self.sizes or not same_state or not same_data:
             return None
         return replace(
             new,
-            states=list(old.states),
-            slot=old.slot,
-            positions=dict(old.positions),
-            members=dict(old.members),
-            rollbacks=old.rollbacks,
-            leases=old.leases,
-            origin=old.origin,
-            takeovers=old.takeovers,
+            states=list(state.states),
+            slot=state.slot,
+            positions=dict(state.positions),
+            members=dict(state.members),
+            rollbacks=state.rollbacks,
+            leases=state.leases,
+            origin=state.origin,
+            takeovers=state.takeovers,
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -357,6 +356,7 @@ class RunSpec:
                 spec.require_plugin(installed(OUTER), "on the hub and its workers, and restart them")
             spec._require_known_settings()
             spec._check_merging()
+            # Build each part once, so that a malformed setting fails here.
             spec.overlap, spec.clock(), build_codec(spec._section("codec", CodecConfig)), spec.optimizer()
         except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
             raise ValueError(f"the run's settings are malformed: {error!r}") from error
@@ -377,7 +377,8 @@ class RunSpec:
 
     def _check_merging(self) -> None:
         """Raise ValueError or TypeError for settings that would otherwise fail during a slot."""
-        (merge, moments), outer = self._merging, self._section("outer", OuterConfig)
+        merge, moments = self._merging
+        outer = self._section("outer", OuterConfig)
         if not self.tensors and not is_plain_mean(merge, moments):
             raise ValueError(f"merge rule {merge.method!r} without tensor shapes")
         if any(size < 0 for fragment in self.tensors for _, shape in fragment for size in shape):
@@ -472,7 +473,7 @@ class SlotRecord(SlotResult):
         takers: Islands that can apply the result.
         digest: Digest of the new anchor and checksum of the merged delta.
         nbytes: Size of the encoded result.
-        numbers: With "decoupled", the number of each taker's submission. Only the hub stores them.
+        numbers: With "decoupled", the number of each recipient's submission. Only the hub stores them.
         norms: The islands' delta norms, for the hub's status. They are neither sent nor stored.
         discounts: With the adaptive outer step, the staleness discount in each weight; empty if no delta is stale.
         factors: The same by island, with any outer step, for the receipts. They are neither sent nor stored.
@@ -521,12 +522,11 @@ class SlotRecord(SlotResult):
         return record
 
 
-# JOINED state_key
-# The name by which islands and hub refer to one outer state.
-
-
 def state_key(description: Mapping[str, Any]) -> str:
-    """Hash the generation, slot, anchors and lineages of a state given by ``OuterState.describe``."""
+    """Return the name by which islands and hub refer to a state given by ``OuterState.describe``.
+
+    It is a hash of the generation, slot, anchors and lineages.
+    """
     fragments = " ".join(entry["digest"] + entry["lineage"] for entry in description["fragments"])
     place = standing(generation_of(description), description["slot"])
     return xxhash.xxh3_128_hexdigest(f"{place} {fragments}".encode())

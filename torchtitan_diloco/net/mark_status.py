@@ -1,4 +1,7 @@
-"""The state of a run as its Lighthouse knows it: each site, the holders of the newest model, and the amendments."""
+"""The state of a run as its Lighthouse's marks show it: each site, the holders of the model, the end and the amendments.
+
+The start rule and `status` both use it. Marks are given oldest first, as ``net.marks.parse`` returns them.
+"""
 
 import math
 import re
@@ -22,10 +25,19 @@ from torchtitan_diloco.outer.history.rollback import Rollback, is_undone, since,
 from torchtitan_diloco.store.events import NO_DATA
 from torchtitan_diloco.store.rollbacks import News
 
-# JOINED mark_queries
-# What a run's marks say about its model, its end and its amendments. The start rule and `status` both ask.
-#
-# Marks are given oldest first, as ``run_marks.parse`` returns them.
+MARK_DELAY_S = 7200.0
+"""The silence that marks alone cannot tell from training, because an island marks only after a merge."""
+OUT_OF_DATA = "its data has ended, so it trains no more; let its loader repeat, or give it more data"
+_HEARTBEAT = re.compile(r"island_(\d+):")
+
+COLUMNS = (
+    Column("id", "island"),
+    Column("site", "site"),
+    Column("state", "at its last mark"),
+    Column("marked_at", "marked (UTC)", lambda when: time.strftime("%Y-%m-%d %H:%M", time.gmtime(when))),
+    Column("tokens_merged", "tokens in its model", count),
+    Column("place", "folder"),
+)
 
 
 def marks_of_run(marks: Sequence[Mark], began: int) -> list[Mark]:
@@ -143,23 +155,6 @@ def at_place(marks: Sequence[Mark], island: int) -> str:
     """Return " at PLACE" for a message, or "" if the marks do not show the island's folder."""
     place = latest_marks(marks).get(island, Mark(island)).place
     return f" at {place}" if place else ""
-
-
-# JOINED mark_status
-
-MARK_DELAY_S = 7200.0
-"""The silence that marks alone cannot tell from training, because an island marks only after a merge."""
-OUT_OF_DATA = "its data has ended, so it trains no more; let its loader repeat, or give it more data"
-_HEARTBEAT = re.compile(r"island_(\d+):")
-
-COLUMNS = (
-    Column("id", "island"),
-    Column("site", "site"),
-    Column("state", "at its last mark"),
-    Column("marked_at", "marked (UTC)", lambda when: time.strftime("%Y-%m-%d %H:%M", time.gmtime(when))),
-    Column("tokens_merged", "tokens in its model", count),
-    Column("place", "folder"),
-)
 
 
 def marks_status(

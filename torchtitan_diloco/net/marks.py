@@ -2,7 +2,9 @@
 
 A Lighthouse stores no data, but its status page lists every replica id that has sent a heartbeat, with its age. A *mark* is
 one heartbeat under an id that spells it. It counts as a silent replica for one heartbeat timeout, which can delay a quorum,
-so marks are rare. The `lighthouse` command uses this module, so it does not import torch.
+so marks are rare. A *progress mark* holds a single number, such as gossip's round, instead of a ``Mark``.
+
+The `lighthouse` command uses this module, so it does not import torch.
 """
 
 import base64
@@ -28,10 +30,15 @@ from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 
-# JOINED marks
-
 TIMEOUT_S = 30.0
+MARK_EVERY_S = 300.0
+RESET = "restart the Lighthouse"
+KEEP_EVERY_S = 2.0
+BYTES_PER_S = 100_000
+"""The most of the status page that is read on average. The page only grows, by about 90 kB a day for each island."""
+
 _MARK = re.compile(r"mark_([0-9a-f]{16})_([\w=-]+)")
+_AGE = re.compile(rb": seen ([\d.]+)")
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
@@ -169,15 +176,8 @@ def replica_ages(address: str, timeout_s: float = TIMEOUT_S) -> dict[str, float]
     return {replica: float(age) for replica, age in ages}
 
 
-# JOINED progress_marks
-# The marks at a Lighthouse that hold a single number, such as gossip's round. ``net.marks`` explains marks.
-
-MARK_EVERY_S = 300.0
-RESET = "restart the Lighthouse"
-
-
 def mark_of(run_id: str, island: int, progress: int) -> str:
-    return f"{_prefix(run_id)}_{island}_{progress}"
+    return f"{_progress_prefix(run_id)}_{island}_{progress}"
 
 
 def read_marks(address: str, run_id: str) -> dict[int, int]:
@@ -187,25 +187,19 @@ def read_marks(address: str, run_id: str) -> dict[int, int]:
 
 def numbers(replicas: Iterable[str], run_id: str) -> dict[int, int]:
     """Return each island's latest number. It need not be the highest, because an island can go back to a checkpoint."""
-    marks = re.findall(rf"{_prefix(run_id)}_(\d+)_(\d+)", " ".join(replicas))
+    marks = re.findall(rf"{_progress_prefix(run_id)}_(\d+)_(\d+)", " ".join(replicas))
     return {int(island): int(number) for island, number in marks}
 
 
-def _prefix(run_id: str) -> str:
+def _progress_prefix(run_id: str) -> str:
     return f"progress_{name_digest(run_id)}"
 
 
-# JOINED mark_keeper
-# Keep a Lighthouse's marks in a file, so that its restart forgets neither where a model is nor that a run has ended.
-
-KEEP_EVERY_S = 2.0
-BYTES_PER_S = 100_000
-"""The most of the status page that is read on average. The page only grows, by about 90 kB a day for each island."""
-_AGE = re.compile(rb": seen ([\d.]+)")
-
-
 class MarkKeeper:
-    """Owns the file in a run's ``folder``, which has one replica id a line. A disk error never stops the Lighthouse."""
+    """Keeps a Lighthouse's marks in a file, so that its restart forgets neither where a model is nor that a run has ended.
+
+    The file is in the run's ``folder``, and has one replica id a line. A disk error never stops the Lighthouse.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -219,7 +213,7 @@ class MarkKeeper:
         try:
             self._kept = _compact(self._path.read_text(errors="replace"))
         except FileNotFoundError:
-            pass
+            pass  # no mark has been kept yet
         except OSError as error:
             logger.warning("cannot read %s: %s", self._path, os_reason(error))
         return self._kept

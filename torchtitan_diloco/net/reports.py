@@ -1,4 +1,7 @@
-"""How islands' reports travel to the hub, and from there to `status` and `report`."""
+"""How islands' reports travel to the hub, and from there to `status` and `report`.
+
+This module does not import torch, so that a job can report a broken installation.
+"""
 
 import logging
 import os
@@ -42,10 +45,6 @@ from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
-# JOINED reports
-
-T = TypeVar("T")
-
 ROUTE = "/report"
 TIMEOUT_S = 15.0
 PHASE_STATES = {
@@ -53,103 +52,17 @@ PHASE_STATES = {
     "left": "stopped", "done": "done",
 }  # fmt: skip
 
+REQUEST_S = 10.0
+FAILURE_S = 2 * REQUEST_S
+"""The longest delay of a job's end by its report. Slurm kills a job 30 s after SIGTERM by default."""
+
+T = TypeVar("T")
+
 
 def report_folder(spool: Path, run_id: str) -> Path:
     """Return a spool's folder for reports. It is beside the run's messages."""
     up = folders(spool, run_id)[0]
     return up.with_name(f"{up.name}.reports")
-
-
-def membership_report(member: Mapping[str, Any]) -> IslandReport:
-    """Stand in for an island that sends no reports, using its entry in the hub's /status."""
-    state, reason = PHASE_STATES.get(member["phase"], "down"), member["why"]
-    if reason == "done":
-        state, reason = "done", ""
-    return IslandReport(Summary(state=state, reason=reason, totals=Totals(step=member["step"])))
-
-
-class _HubRelease(msgspec.Struct):
-    """The fields of a hub's /status that no release may change."""
-
-    run: str
-    hub_version: str = ""
-    protocol: int = UNNUMBERED
-
-
-class RemoteRun:
-    """A run read from its hub. Methods raise UserError, which names the command-line options."""
-
-    role = "reader"
-
-    def __init__(self, url: str, token: TokenFile | None = None, ca_file: str = "") -> None:
-        try:
-            parts = urlsplit(url)
-        except ValueError:
-            raise UserError("the hub's URL is invalid; give http://HOST:PORT or https://HOST:PORT") from None
-        if "@" in url or parts.query or parts.fragment:
-            raise UserError("the hub's URL must not contain credentials or a query; use --token-file")
-        self._url, self._ca_file = url.rstrip("/").removesuffix("/status"), ca_file
-        self._token = token or TokenFile("")
-        auth = HubAuth(self._token, [self._url])
-        self._client = make_client(
-            [url], {}, client_context(ca_file, "--ca-file"), 1, httpx.Timeout(TIMEOUT_S), auth=auth
-        )
-
-    def read(self) -> Run:
-        response = self._get("/reports")
-        try:
-            return msgspec.json.decode(response.content, type=Run)
-        except ValueError:
-            raise self._other_release() or UserError(
-                f"{self._url} did not return a run (HTTP {response.status_code}); give the address of a hub"
-            ) from None
-
-    def _other_release(self) -> OtherRelease | None:
-        """Return the error for a hub of another release, whose reports have another form."""
-        with suppress(ValueError):
-            hub = msgspec.json.decode(self._get("/status").content, type=_HubRelease)
-            if hub.protocol != PROTOCOL:
-                return other_release(hub.protocol, hub.hub_version, here="this machine", there="the hub")
-        return None
-
-    def _reply(self, response: httpx.Response, kind: type[T], unknown: str, remedy: str) -> T:
-        """Decode a response. ``unknown`` describes a server that lacks the route; ``remedy`` follows a garbled reply."""
-        if response.status_code in (httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED):
-            raise UserError(f"{self._url} {unknown}")
-        try:
-            if response.is_success:
-                return msgspec.json.decode(response.content, type=kind)
-            raise UserError(str(response.json()["error"]))
-        except (ValueError, KeyError, TypeError):
-            raise UserError(f"{self._url} answered HTTP {response.status_code}; {remedy}") from None
-
-    def _get(self, path: str) -> httpx.Response:
-        return self._send("GET", path)
-
-    def _send(self, method: str, path: str, **options: Any) -> httpx.Response:
-        try:
-            response = self._client.request(method, self._url + path, **options)
-        except (httpx.HTTPError, httpx.InvalidURL) as error:
-            raise distrust(error, self._url, self._ca_file, "--ca-file") or UserError(
-                f"cannot reach {route_to(self._url)} ({error}); check the address and that the hub is running"
-            ) from None
-        if response.status_code in (401, 403, 429):
-            remedy = f"give a file with the {self.role} token"
-            if not self._token.is_named:
-                remedy += ", or " + how_to_copy("the server's machine")
-            raise UserError(f"--token-file: {self._url} denied access; {remedy}")
-        is_challenge = response.url.path.endswith(client.ROUTE)
-        if is_challenge and response.status_code == httpx.codes.NOT_FOUND and EPOCH in response.headers:
-            raise other_release(UNNUMBERED, "", here="this machine", there="the hub")
-        return response
-
-
-# JOINED report_sender
-# Deliver an island's reports to its hub. It does not import torch, so that a job can report a broken installation.
-
-REQUEST_S = 10.0
-FAILURE_S = 2 * REQUEST_S
-"""The longest delay of a job's end by its report. Slurm kills a job 30 s after SIGTERM by default."""
 
 
 def has_hub(config: TransportConfig) -> bool:
@@ -193,7 +106,7 @@ class ReportSender:
         outbox.remove(lambda name: name.member.island == self._member.island and str(name) != written)
         return None
 
-    def _post(self, clients: ClientPool, body: Any) -> Any:
+    def _post(self, clients: ClientPool, body: dict[str, Any]) -> Any:
         problems = []
         for url in list(self._urls):
             try:
@@ -228,10 +141,9 @@ def report_failure(
         log.summary.state = state
         log.summary.reason = as_reason(reason)
         run_id = os.environ.get(RUN_ID, config.job.name)
+        member = Member(config.island.id, incarnation)
         try:
-            with closing(
-                ReportSender(config.transport, run_id, Member(config.island.id, incarnation))
-            ) as sender:
+            with closing(ReportSender(config.transport, run_id, member)) as sender:
                 sender.send(IslandReport(log.summary, 0.0, alive=False))
         except (OSError, UserError) as error:
             logger.info("the hub was not told why this island has ended: %s", error)
@@ -239,3 +151,89 @@ def report_failure(
     if has_hub(config.transport):
         thread = start_thread("hub-report", send, on_failure=report_only)  # a file system may hang
         thread.join(FAILURE_S)
+
+
+def membership_report(member: Mapping[str, Any]) -> IslandReport:
+    """Stand in for an island that sends no reports, using its entry in the hub's /status."""
+    state = PHASE_STATES.get(member["phase"], "down")
+    reason = member["why"]
+    if reason == "done":
+        state = "done"
+        reason = ""
+    return IslandReport(Summary(state=state, reason=reason, totals=Totals(step=member["step"])))
+
+
+class _HubRelease(msgspec.Struct):
+    """The fields of a hub's /status that no release may change."""
+
+    run: str
+    hub_version: str = ""
+    protocol: int = UNNUMBERED
+
+
+class RemoteRun:
+    """A run read from its hub. Methods raise UserError, which names the command-line options."""
+
+    role = "reader"
+
+    def __init__(self, url: str, token: TokenFile | None = None, ca_file: str = "") -> None:
+        try:
+            parts = urlsplit(url)
+        except ValueError:
+            raise UserError("the hub's URL is invalid; give http://HOST:PORT or https://HOST:PORT") from None
+        if "@" in url or parts.query or parts.fragment:
+            raise UserError("the hub's URL must not contain credentials or a query; use --token-file")
+        self._url = url.rstrip("/").removesuffix("/status")
+        self._ca_file = ca_file
+        self._token = token or TokenFile("")
+        auth = HubAuth(self._token, [self._url])
+        trusted = client_context(ca_file, "--ca-file")
+        self._client = make_client([url], {}, trusted, 1, httpx.Timeout(TIMEOUT_S), auth=auth)
+
+    def read(self) -> Run:
+        response = self._get("/reports")
+        try:
+            return msgspec.json.decode(response.content, type=Run)
+        except ValueError:
+            raise self._other_release() or UserError(
+                f"{self._url} did not return a run (HTTP {response.status_code}); give the address of a hub"
+            ) from None
+
+    def _other_release(self) -> OtherRelease | None:
+        """Return the error for a hub of another release, whose reports have another form."""
+        with suppress(ValueError):  # the server is no hub
+            hub = msgspec.json.decode(self._get("/status").content, type=_HubRelease)
+            if hub.protocol != PROTOCOL:
+                return other_release(hub.protocol, hub.hub_version, here="this machine", there="the hub")
+        return None
+
+    def _reply(self, response: httpx.Response, kind: type[T], unknown: str, remedy: str) -> T:
+        """Decode a response. ``unknown`` describes a server that lacks the route; ``remedy`` follows a garbled reply."""
+        if response.status_code in (httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED):
+            raise UserError(f"{self._url} {unknown}")
+        try:
+            if response.is_success:
+                return msgspec.json.decode(response.content, type=kind)
+            raise UserError(str(response.json()["error"]))
+        except (ValueError, KeyError, TypeError):
+            raise UserError(f"{self._url} answered HTTP {response.status_code}; {remedy}") from None
+
+    def _get(self, path: str) -> httpx.Response:
+        return self._send("GET", path)
+
+    def _send(self, method: str, path: str, **options: Any) -> httpx.Response:
+        try:
+            response = self._client.request(method, self._url + path, **options)
+        except (httpx.HTTPError, httpx.InvalidURL) as error:
+            raise distrust(error, self._url, self._ca_file, "--ca-file") or UserError(
+                f"cannot reach {route_to(self._url)} ({error}); check the address and that the hub is running"
+            ) from None
+        if response.status_code in (401, 403, 429):
+            remedy = f"give a file with the {self.role} token"
+            if not self._token.is_named:
+                remedy += ", or " + how_to_copy("the server's machine")
+            raise UserError(f"--token-file: {self._url} denied access; {remedy}")
+        is_challenge = response.url.path.endswith(client.ROUTE)
+        if is_challenge and response.status_code == httpx.codes.NOT_FOUND and EPOCH in response.headers:
+            raise other_release(UNNUMBERED, "", here="this machine", there="the hub")
+        return response

@@ -1,4 +1,8 @@
-"""Read secret files: the hub's token table, an island's token and the worker secret."""
+"""The secrets of a run, and the proofs that a peer holds one.
+
+The secrets are the hub's token table, an island's token and the worker secret. Every run that names no tokens uses those
+that are kept for the user's account.
+"""
 
 import hashlib
 import hmac
@@ -13,10 +17,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.config.schema.run import TransportConfig
 from torchtitan_diloco.errors import Finding, UserError, WrongToken, os_reason
 from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.outer.quorum import Member
@@ -26,8 +29,16 @@ from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 
-# JOINED account_tokens
-# The tokens that are kept for the user's account, and that every run uses unless it names others.
+OPERATOR, READER = "operator", "reader"
+OWNER = "the account"
+"""The name of the account's token, which has every role."""
+SHORTEST = 16
+_NAME = re.compile("|".join([island_name("(0|[1-9][0-9]*)"), OPERATOR, READER]))
+_TOKEN = re.compile(rf"[\x21-\x7e]{{{SHORTEST},}}")
+_RULE = f"a token of at least {SHORTEST} visible ASCII characters"
+_MAKE = "make one with `openssl rand -hex 32`"
+_PEER = "a site of the run"
+_FILE_LIMIT = 1 << 20  # bytes
 
 FOLDER = "TORCHTITAN_DILOCO_TOKENS"
 """The environment variable that hands the tokens' folder to child processes, and into containers."""
@@ -38,6 +49,52 @@ READ_ONLY = "reader.token"
 GUIDE = "docs/guides/access.md"
 WRITE_S = 2.0
 """How long an empty token's file may be one that another process is writing."""
+
+
+def digest(token: str) -> bytes:
+    """Hash a token for storage and comparison. Digests have a fixed length and do not reveal the token if printed."""
+    return hashlib.sha256(token.encode("utf-8", "replace")).digest()
+
+
+def proof_of(key: bytes, data: bytes) -> str:
+    """Return proof that a message's author knows the token whose digest is ``key``."""
+    return hmac.new(key, data, "sha256").hexdigest()
+
+
+def matches(given: str | None, expected: str) -> bool:
+    """Compare a proof from the network in constant time."""
+    return hmac.compare_digest((given or "").encode(errors="replace"), expected.encode())
+
+
+def read_private(path: str, setting: str, holds: str = "the tokens") -> str:
+    """Read a file that only its owner may read. Raises UserError, which never quotes its contents."""
+    try:
+        with open(path, "rb") as file:
+            if os.fstat(file.fileno()).st_mode & 0o066:
+                raise UserError(
+                    Finding(
+                        f"{setting}: users other than its owner may read or write {path}",
+                        f"run `chmod 600 {shlex.quote(path)}`",
+                    )
+                )
+            return file.read(_FILE_LIMIT).decode("utf-8-sig")
+    except OSError as error:
+        raise UserError(
+            Finding(
+                f"{setting}: {path} cannot be read ({error.strerror})", "correct the path or its permissions"
+            )
+        ) from None
+    except UnicodeDecodeError:
+        raise UserError(
+            Finding(f"{setting}: {path} is not a text file", f"give the file with {holds}")
+        ) from None
+
+
+def _read_one(path: str, setting: str, remedy: str) -> str:
+    token = read_private(path, setting).strip()
+    if not _TOKEN.fullmatch(token):
+        raise UserError(Finding(f"{setting}: {path} must hold {_RULE}, on one line and alone", remedy))
+    return token
 
 
 def token_path(name: str = FULL) -> Path:
@@ -72,7 +129,7 @@ def create_token(path: Path) -> None:
     """
     if not path.exists():
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with suppress(FileExistsError):
+        with suppress(FileExistsError):  # another process was first
             _publish_new(path)
     deadline = time.monotonic() + WRITE_S
     while not path.stat().st_size and time.monotonic() < deadline:
@@ -106,28 +163,6 @@ def how_to_copy(source: str, token_file: str = "") -> str:
     return f"copy the token from {source} with `scp -p HOST:{theirs} {target}` ({GUIDE})"
 
 
-# JOINED tokens
-
-OPERATOR, READER = "operator", "reader"
-OWNER = "the account"
-"""The name of the account's token, which has every role."""
-SHORTEST = 16
-_NAME = re.compile("|".join([island_name("(0|[1-9][0-9]*)"), OPERATOR, READER]))
-_TOKEN = re.compile(rf"[\x21-\x7e]{{{SHORTEST},}}")
-_MAKE = "make one with `openssl rand -hex 32`"
-_LIMIT = 1 << 20  # bytes
-
-
-def digest(token: str) -> bytes:
-    """Hash a token for storage and comparison. Digests have a fixed length and do not reveal the token if printed."""
-    return hashlib.sha256(token.encode("utf-8", "replace")).digest()
-
-
-def proof_of(key: bytes, data: bytes) -> str:
-    """Return proof that a message's author knows the token whose digest is ``key``."""
-    return hmac.new(key, data, "sha256").hexdigest()
-
-
 def read_tokens(path: str) -> dict[str, bytes]:
     """Read ``hub.tokens`` as name -> token digest. Raises UserError, which never quotes a token."""
     return {name: digest(token) for name, token in read_token_table(path).items()}
@@ -143,11 +178,11 @@ def read_token_table(path: str) -> dict[str, str]:
             f"hub.tokens: {path} is not valid TOML ({where[0] if where else 'malformed'}); write lines such as "
             f'{island_name(0)} = "TOKEN"'
         ) from None
-    _check(path, entries)
+    _check_table(path, entries)
     return entries
 
 
-def _check(path: str, entries: Mapping[str, Any]) -> None:
+def _check_table(path: str, entries: Mapping[str, object]) -> None:
     found: set[str] = set()
     for name, token in entries.items():
         if not _NAME.fullmatch(name):
@@ -156,7 +191,7 @@ def _check(path: str, entries: Mapping[str, Any]) -> None:
                 f"{OPERATOR} and {READER}"
             )
         if not isinstance(token, str) or not _TOKEN.fullmatch(token):
-            raise UserError(f"hub.tokens: {path}: {name} needs {_rule()}; {_MAKE}")
+            raise UserError(f"hub.tokens: {path}: {name} needs {_RULE}; {_MAKE}")
         if token in found:
             raise UserError(f"hub.tokens: {path}: {name} has a duplicate token; {_MAKE}")
         found.add(token)
@@ -167,6 +202,11 @@ def _check(path: str, entries: Mapping[str, Any]) -> None:
 def read_token(path: str, setting: str = "transport.token_file") -> str:
     """Read a token from the file that ``setting`` names. Raises UserError, which never quotes it."""
     return _read_one(path, setting, "ask for it where the hub runs")
+
+
+def read_secret(path: str) -> str:
+    """Read ``hub.worker_secret``, shared by a hub and its workers. Raises UserError, which never quotes it."""
+    return _read_one(path, "hub.worker_secret", f"{_MAKE} and copy it to each worker")
 
 
 def _read_account_token(path: str) -> str:
@@ -225,55 +265,12 @@ def require_files(transport: TransportConfig) -> None:
         client_context(transport.ca_file)
 
 
-def read_secret(path: str) -> str:
-    """Read ``hub.worker_secret``, shared by a hub and its workers. Raises UserError, which never quotes it."""
-    return _read_one(path, "hub.worker_secret", f"{_MAKE} and copy it to each worker")
-
-
-def _read_one(path: str, setting: str, remedy: str) -> str:
-    token = read_private(path, setting).strip()
-    if not _TOKEN.fullmatch(token):
-        raise UserError(Finding(f"{setting}: {path} must hold {_rule()}, on one line and alone", remedy))
-    return token
-
-
-def _rule() -> str:
-    return f"a token of at least {SHORTEST} visible ASCII characters"
-
-
-def read_private(path: str, setting: str, holds: str = "the tokens") -> str:
-    """Read a file that only its owner may read. Raises UserError, which never quotes its contents."""
-    try:
-        with open(path, "rb") as file:
-            if os.fstat(file.fileno()).st_mode & 0o066:
-                raise UserError(
-                    Finding(
-                        f"{setting}: users other than its owner may read or write {path}",
-                        f"run `chmod 600 {shlex.quote(path)}`",
-                    )
-                )
-            return file.read(_LIMIT).decode("utf-8-sig")
-    except OSError as error:
-        raise UserError(
-            Finding(
-                f"{setting}: {path} cannot be read ({error.strerror})", "correct the path or its permissions"
-            )
-        ) from None
-    except UnicodeDecodeError:
-        raise UserError(
-            Finding(f"{setting}: {path} is not a text file", f"give the file with {holds}")
-        ) from None
-
-
-# JOINED run_key
-# The proofs by which the islands at a Lighthouse show that they hold the run's token, without revealing it.
-
-_PEER = "a site of the run"
-
-
 @dataclass(frozen=True, slots=True)
 class RunKey:
-    """The digest of the run's token, and the file that the run names for it, if any."""
+    """The digest of the run's token, and the file that the run names for it, if any.
+
+    With its proofs, the islands at a Lighthouse show that they hold the token, without revealing it.
+    """
 
     digest: bytes = field(repr=False)
     token_file: str = ""
@@ -300,7 +297,7 @@ class RunKey:
         return self.proof("tag")[:16]
 
     def ticket(self, run_id: str, server: Member) -> str:
-        """Return what admits a request to one incarnation's server. Whoever takes over its port later gains nothing by it."""
+        """Return what admits a request to one incarnation's server. A later user of its port gains nothing by it."""
         return self.proof("ticket", run_id, server.island, server.incarnation)
 
     def answer(self, challenge: str, server: Member) -> str:
@@ -313,8 +310,3 @@ class RunKey:
             f"transport.token_file: {whose} at this Lighthouse has another token than this island. If that is your "
             f"run, {how_to_copy(_PEER, self.token_file)}. Otherwise, start a Lighthouse of your own"
         )
-
-
-def matches(given: str | None, expected: str) -> bool:
-    """Compare a proof from the network in constant time."""
-    return hmac.compare_digest((given or "").encode(errors="replace"), expected.encode())

@@ -1,4 +1,7 @@
-"""Create every HTTP client of the package: through the site's proxy, or direct. Imports nothing slow."""
+"""Create every HTTP client of the package: through the site's proxy or direct, and with the hub's token.
+
+This module imports nothing slow.
+"""
 
 import secrets
 import select
@@ -23,8 +26,6 @@ from torchtitan_diloco.net.tokens import TokenFile, digest, how_to_copy, matches
 from torchtitan_diloco.store.folder import island_name
 from torchtitan_diloco.util.network import bracketed, is_loopback, keep_alive
 
-# JOINED client
-
 RUN, ISLAND, INCARNATION = "x-diloco-run", "x-diloco-island", "x-diloco-incarnation"
 EPOCH, CHECKSUM = "x-diloco-epoch", "x-diloco-xxh3"
 KEPT_S = 60.0
@@ -37,11 +38,25 @@ SENT = 64 << 10
 ROOM, FILLED = "diloco.room", "diloco.filled"
 """httpx extensions: a request's target buffer for the response body, and the response's flag that it was filled."""
 
+ROUTE = "/proof"
+CHALLENGE = "x-diloco-challenge"
+PROOF = "x-diloco-proof"
+
 
 def _keep_new_connections_alive(event: str, details: Mapping[str, Any]) -> None:
     """Follow httpcore's trace. A server's own probes end at a proxy, and httpx sets no options on the way to one."""
     if event.endswith(".connect_tcp.complete"):
         keep_alive(details["return_value"].get_extra_info("socket"))
+
+
+def _read_more(
+    stream: httpcore.NetworkStream,
+    kind: type[httpcore.NetworkStream],
+    size: int,
+    timeout: float | None = None,
+) -> bytes:
+    """Read a payload in larger pieces than httpcore's 64 KB, each of which passes through five layers of Python."""
+    return kind.read(stream, READ, timeout)
 
 
 class AcyclicClient(httpx.Client):
@@ -103,7 +118,8 @@ class ClientPool:
 
     def reset(self) -> None:
         """Open new connections for all further requests. Those under way continue."""
-        idle, self._idle = self._idle, deque()
+        idle = self._idle
+        self._idle = deque()
         _close_all(idle)
 
     def close(self) -> None:
@@ -112,16 +128,9 @@ class ClientPool:
 
 
 def _close_all(clients: deque[httpx.Client]) -> None:
-    with suppress(IndexError):
+    with suppress(IndexError):  # none is left; another thread may take the last one
         while True:
             clients.pop().close()
-
-
-def _read_more(
-    stream: Any, kind: type[httpcore.NetworkStream], size: int, timeout: float | None = None
-) -> bytes:
-    """Read a payload in larger pieces than httpcore's 64 KB, each of which passes through five layers of Python."""
-    return kind.read(stream, READ, timeout)
 
 
 class DirectTransport(httpx.BaseTransport):
@@ -132,7 +141,8 @@ class DirectTransport(httpx.BaseTransport):
     """
 
     def __init__(self, trusted: SSLContext | None, connections: int) -> None:
-        self._trusted, self._connections = trusted, connections
+        self._trusted = trusted
+        self._connections = connections
         self._idle: dict[tuple[str, bytes], deque[tuple[HTTPConnection, float]]] = {}
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
@@ -164,7 +174,7 @@ class DirectTransport(httpx.BaseTransport):
     @staticmethod
     def _reuse(idle: deque[tuple[HTTPConnection, float]]) -> HTTPConnection | None:
         """Take the latest connection that the server has not closed and that a middlebox is unlikely to have dropped."""
-        with suppress(IndexError):
+        with suppress(IndexError):  # none is left
             while True:
                 connection, since = idle.pop()
                 closed = select.poll()
@@ -264,7 +274,8 @@ def make_client(
 
 def _proxy_for(url: str) -> str:
     """Return the URL of the proxy that the environment names for ``url``, or ""."""
-    parts, named = urlsplit(url), getproxies()
+    parts = urlsplit(url)
+    named = getproxies()
     host = parts.hostname or ""
     proxy = named.get(parts.scheme) or named.get("all")
     if not proxy or is_loopback(host) or proxy_bypass(host):
@@ -290,16 +301,7 @@ def as_header(run_id: str) -> str:
 
 
 def host_of(url: str) -> str:
-    host = urlsplit(url).hostname or ""
-    return bracketed(host)
-
-
-# JOINED hub_auth
-# Send a token to a hub only after the hub has proven that it holds that token too.
-
-ROUTE = "/proof"
-CHALLENGE = "x-diloco-challenge"
-PROOF = "x-diloco-proof"
+    return bracketed(urlsplit(url).hostname or "")
 
 
 def client_proof(key: bytes, challenge: str) -> str:
@@ -320,7 +322,7 @@ def token_remedy(token_file: str, island: int) -> str:
 
 
 class HubAuth(httpx.Auth):
-    """Adds the token to the requests of any number of clients and threads.
+    """Adds the token to requests once the hub has proven that it holds it too. Clients and threads may share it.
 
     Each of the hub's ``urls`` must answer a challenge first, and again after a failed request, because another program
     may have its port by then. A refused challenge stands in for the request's response. Other addresses are workers that
@@ -369,8 +371,8 @@ def _normalized(url: str) -> str:
 
 
 def _challenge(request: httpx.Request, url: str, challenge: str, key: bytes) -> httpx.Request:
-    """The client proves itself first, so that a stranger gets nothing against which to guess a token."""
-    extensions: dict[str, Any] = {
+    """The client proves itself first, so that an unknown client gets nothing against which to guess a token."""
+    extensions = {
         name: request.extensions[name] for name in ("timeout", "trace") if name in request.extensions
     }
     headers = {CHALLENGE: challenge, PROOF: client_proof(key, challenge)}

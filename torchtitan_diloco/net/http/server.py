@@ -1,4 +1,4 @@
-"""Build HTTP servers, and their responses to rejected requests. Does not import torch."""
+"""Build HTTP servers, their connections, and their responses to rejected requests. Does not import torch."""
 
 import logging
 import math
@@ -26,11 +26,11 @@ from torchtitan_diloco.outer.spec import RunDefaults
 
 logger = logging.getLogger(__name__)
 
-# JOINED server_socket
-# A server's connection, which the event loop serves but can lend to a thread for the length of a body.
-#
-# asyncio's own TLS decrypts on the event loop, through buffers that no thread may touch. Here the socket does the TLS itself,
-# so asyncio sees a plain connection, and a thread can encrypt a body straight from a tensor.
+HEADERS_LIMIT = 64 << 10  # bytes
+REASON_LIMIT = 2000  # characters
+CONNECTIONS = 4096  # maximum; each uses memory before it is authenticated
+FILES = 64  # descriptors reserved for the process's files
+WARN_S = 60.0  # interval between warnings about rejected connections
 
 RECORD = 16 << 10
 """Most bytes in a TLS record."""
@@ -42,13 +42,13 @@ PIECE = 256 << 10
 _open: WeakValueDictionary[int, "ServerSocket"] = WeakValueDictionary()
 
 
-def server_socket(descriptor: int) -> "ServerSocket | None":
-    """Find an open connection by its file descriptor, which is all that asyncio reveals."""
-    return _open.get(descriptor)
-
-
 class ServerSocket:
-    """An accepted socket, with TLS if ``context`` is given. The handshake takes place in the first calls of ``recv``."""
+    """An accepted socket, with TLS if ``context`` is given. The handshake takes place in the first calls of ``recv``.
+
+    The event loop serves it, but can lend it to a thread for ``receive_body`` or ``send_body``, and meanwhile neither
+    reads nor writes. asyncio's own TLS decrypts on the event loop, through buffers that no thread may touch. Here the
+    socket does the TLS itself, so asyncio sees a plain connection, and a thread can encrypt a body straight from a tensor.
+    """
 
     def __init__(self, link: socket.socket, context: ssl.SSLContext | None) -> None:
         """Raises OSError if the client has already gone."""
@@ -62,27 +62,27 @@ class ServerSocket:
             except OSError:
                 self._link.close()
                 raise
-        self._lock, self._is_lent, self._is_closed = threading.Lock(), False, False
+        self._lock = threading.Lock()
+        self._is_lent = False
+        self._is_closed = False
         _open[self._link.fileno()] = self
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._link, name)
-
-    # ---- for the event loop ----------------------------------------------------------------------------------------
 
     def recv(self, size: int) -> bytes:
         """Read whole records, because the selector would not report the rest of one. Raises BlockingIOError."""
         if not self.is_encrypted:
             return self._link.recv(size)
         records: list[bytes] = []
-        with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):  # no further record has arrived
             while len(records) < max(1, min(RECORDS, size // RECORD)) and (not records or records[-1]):
                 records.append(self._link.recv(RECORD))
         if not records:
             raise BlockingIOError
         return b"".join(records)
 
-    def send(self, data: Any) -> int:
+    def send(self, data: bytes | bytearray | memoryview) -> int:
         """Send what the connection accepts. The next call must begin with the rest. Raises BlockingIOError."""
         if not self.is_encrypted:
             return self._link.send(data)
@@ -96,7 +96,7 @@ class ServerSocket:
             raise BlockingIOError
         return sent
 
-    def sendmsg(self, buffers: Iterable[Any]) -> int:
+    def sendmsg(self, buffers: Iterable[bytes | bytearray | memoryview]) -> int:
         return self.send(next(iter(buffers)))
 
     def read_ahead(self) -> bytes:
@@ -110,16 +110,14 @@ class ServerSocket:
             self._is_closed = True
             if self._is_lent:
                 # The plain socket's method leaves the TLS state alone, which belongs to the thread.
-                with suppress(OSError):
+                with suppress(OSError):  # the client has already gone
                     socket.socket.shutdown(self._link, socket.SHUT_RDWR)
                 return
             _open.pop(self._link.fileno(), None)
             if isinstance(self._link, ssl.SSLSocket):
-                with suppress(OSError, ValueError):
+                with suppress(OSError, ValueError):  # the connection is closed either way
                     self._link.unwrap()  # sends the closing alert, and does not wait for the peer's
             self._link.close()
-
-    # ---- for a thread, while the event loop neither reads nor writes -----------------------------------------------
 
     def receive_body(self, nbytes: int, consume: Callable[[memoryview], None], timeout_s: float) -> None:
         """Pass the next ``nbytes`` to ``consume``, in pieces that are valid during the call. Raises OSError."""
@@ -165,13 +163,9 @@ class ServerSocket:
                 self.close()
 
 
-# JOINED server
-
-HEADERS_LIMIT = 64 << 10  # bytes
-REASON_LIMIT = 2000  # characters
-CONNECTIONS = 4096  # maximum; each uses memory before it is authenticated
-FILES = 64  # descriptors reserved for the process's files
-WARN_S = 60.0  # interval between warnings about rejected connections
+def server_socket(descriptor: int) -> ServerSocket | None:
+    """Find an open connection by its file descriptor, which is all that asyncio reveals."""
+    return _open.get(descriptor)
 
 
 class ListeningSocket(socket.socket):
@@ -187,7 +181,8 @@ class ListeningSocket(socket.socket):
         super().__init__(fileno=listening.detach())
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        self._fd_limit, self._warned = most - FILES, float("-inf")
+        self._fd_limit = most - FILES
+        self._warned = float("-inf")
         self._links: WeakSet[ServerSocket] = WeakSet()
 
     def accept(self) -> tuple[Any, Any]:
@@ -228,7 +223,8 @@ class _Server(uvicorn.Server):
     """Leaves TLS to a ``ListeningSocket``'s connections, so that threads can encrypt and decrypt large bodies."""
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        ours, context = [each for each in sockets or () if isinstance(each, ListeningSocket)], self.config.ssl
+        ours = [each for each in sockets or () if isinstance(each, ListeningSocket)]
+        context = self.config.ssl
         if ours and ours == sockets:
             self.config.ssl = None
             for each in ours:
