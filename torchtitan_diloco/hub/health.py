@@ -26,8 +26,17 @@ from torchtitan_diloco.util.units import duration
 
 logger = logging.getLogger(__name__)
 
-# JOINED backlog
-# Notice that the hub is falling behind the run, and whether its CPU, its disk or the link is the cause.
+EXPIRY_S = 14 * 86400.0
+"""Notice of a certificate's expiry; a third of its lifetime if that is less."""
+CRASH_S = 60.0
+"""A crash is an alert until the next hub has committed a slot, or has run for this long."""
+FROZEN_S = 10.0
+"""A hub that answers no request for this long has an outage."""
+NOTICE_S = 3600.0
+"""A dropped amendment is an alert until the next request, or for this long. So is the loss of the hub's state."""
+WHILE_RUNNING = ("mirror", "hub_behind", "site_behind")
+"""The kinds that a stopped hub's stored report omits. A stop does not end them for the receivers of alerts."""
+PREFIX = "the hub: "
 
 SAMPLE_S = 0.5
 WINDOW_S, LONGEST_WINDOW_S = 600.0, 3600.0
@@ -49,21 +58,27 @@ REMEDIES = {
 
 
 class Backlog:
-    """Keeps ``alert`` up to date from samples of what the hub is doing. It is "" while the hub keeps up.
+    """Notices that the hub is falling behind the run, and whether its CPU, its disk or the link is the cause.
 
-    ``slow_sites`` is the same for the islands that do not keep up with the hub. Other threads may read both.
+    ``alert`` follows from samples of what the hub is doing, and is "" while the hub keeps up. ``slow_sites`` is the same
+    for the islands that do not keep up with the hub. Other threads may read both.
     """
 
     def __init__(self, hub: Hub, cpu_s: Callable[[], float] = time.process_time) -> None:
-        self._hub, self._cpu_s = hub, cpu_s
+        self._hub = hub
+        self._cpu_s = cpu_s
         self.alert = ""
         self.slow_sites = ""
         self._start()
 
     def _start(self) -> None:
         state = self._hub.run.state
-        self._began, self._cpu_before, self._slot = self._hub.now(), self._cpu_s(), state.slot if state else 0
-        self._samples, self._backlogged, self._causes = 0, 0, Counter[str]()
+        self._began = self._hub.now()
+        self._cpu_before = self._cpu_s()
+        self._slot = state.slot if state else 0
+        self._samples = 0
+        self._backlogged = 0
+        self._causes = Counter[str]()
         self._held = 0  # samples in which pacing kept a due slot out of the backlog
         self._syncs_before = self._syncs()
 
@@ -74,12 +89,18 @@ class Backlog:
 
     def sample(self, is_waiting_for_disk: bool, is_sending: bool) -> None:
         """Call every ``SAMPLE_S``, from the event loop."""
-        hub, state = self._hub, self._hub.run.state
+        hub = self._hub
+        state = self._hub.run.state
         self.slow_sites = hub.rounds.pacing.alert() if hub.rounds else ""
         if state is None or not hub.membership.members:
             self.alert = ""
             return self._start()
-        cause = "disk" if is_waiting_for_disk else "CPU" if hub.run.is_merging else self._link(is_sending)
+        if is_waiting_for_disk:
+            cause = "disk"
+        elif hub.run.is_merging:
+            cause = "CPU"
+        else:
+            cause = self._link(is_sending)
         self._samples += 1
         self._causes[cause] += bool(cause)
         if hub.rounds is None:
@@ -106,9 +127,11 @@ class Backlog:
         return "link" if is_waiting else ""
 
     def _judge(self, elapsed_s: float) -> str:
-        run, limit = self._hub.run, BACKLOGGED
+        run = self._hub.run
+        limit = BACKLOGGED
         assert run.spec is not None and run.state is not None
-        (cause, count), backlogged = self._causes.most_common(1)[0], self._backlogged
+        cause, count = self._causes.most_common(1)[0]
+        backlogged = self._backlogged
         if self._hub.rounds is None:
             hidden = run.spec.overlap * run.clock.fragments / run.clock.every(run.state.slot)
             limit = min(MOST_BUSY, hidden + WAITING)
@@ -125,27 +148,13 @@ class Backlog:
         activity = {"CPU": "merging", "disk": "waiting for writes", "link": "waiting for transfers"}[cause]
         load = (self._cpu_s() - self._cpu_before) / elapsed_s / len(os.sched_getaffinity(0))
         if cause == "link" and load >= SATURATED:
-            cause, activity = "CPU", f"on transfers, with its cores {load:.0%} busy"
+            cause = "CPU"
+            activity = f"on transfers, with its cores {load:.0%} busy"
         effect = "islands wait for it" if self._hub.rounds is None else "syncs are late or skipped"
         return (
             f"its {cause} does not keep up with the run, so {effect} ({count / self._samples:.0%} of the time is spent "
             f"{activity}); {REMEDIES[cause]}, or raise semi_sync.sync_every"
         )
-
-
-# JOINED health
-
-EXPIRY_S = 14 * 86400.0
-"""Notice of a certificate's expiry; a third of its lifetime if that is less."""
-CRASH_S = 60.0
-"""A crash is an alert until the next hub has committed a slot, or has run for this long."""
-FROZEN_S = 10.0
-"""A hub that answers no request for this long has an outage."""
-NOTICE_S = 3600.0
-"""A dropped amendment is an alert until the next request, or for this long. So is the loss of the hub's state."""
-WHILE_RUNNING = ("mirror", "hub_behind", "site_behind")
-"""The kinds that a stopped hub's stored report omits. A stop does not end them for the receivers of alerts."""
-PREFIX = "the hub: "
 
 
 class HubHealth:
@@ -155,8 +164,12 @@ class HubHealth:
         self, run: HubRun, folder: Path | None, cert: str, now: Callable[[], float] = time.time,
         backlog: Backlog | None = None, spools: Callable[[], Iterable[Path]] = tuple,
     ) -> None:  # fmt: skip
-        self._backlog, self._spools = backlog, spools
-        self._run, self._folder, self._cert, self._now = run, folder, cert, now
+        self._backlog = backlog
+        self._spools = spools
+        self._run = run
+        self._folder = folder
+        self._cert = cert
+        self._now = now
         stored = load_hub_report(folder) if folder else None
         before = stored or HubReport(now(), running=False)
         self._crashes = before.crashes
@@ -173,10 +186,12 @@ class HubHealth:
         self._is_blank = folder is not None and run.state is None  # until an island has uploaded the state
         self._reset = before.alerts.get("hub_reset", "").removeprefix(PREFIX)
         self._reset_at = before.at
-        self._notice, self._noticed_at = before.alerts.get("amend", "").removeprefix(PREFIX), before.at
+        self._notice = before.alerts.get("amend", "").removeprefix(PREFIX)
+        self._noticed_at = before.at
         if self._notice:
             run.requests.notify(self._notice)
-        self._closed, self._saving = False, threading.Lock()
+        self._closed = False
+        self._saving = threading.Lock()
         self.thread_failure = ""
 
     def report(self, running: bool = True) -> HubReport:
@@ -195,13 +210,15 @@ class HubHealth:
 
     def check(self, running: bool = True) -> None:
         """Look at the disk and the certificate, and store the report. Blocks. Raises OSError."""
-        state, failures = self._run.state, self._run.store.failures()
+        state = self._run.state
+        failures = self._run.store.failures()
         if state is not None and state.turn != self._turn:
-            self._turn, self._merged_at, self._returned_at = state.turn, self._now(), None
+            self._turn = state.turn
+            self._merged_at = self._now()
+            self._returned_at = None
+        state_bytes = sum(tensor.nbytes for tensor in state.copy().tensors().values()) if state else 0
         found = {
-            "disk": self._disk(
-                sum(tensor.nbytes for tensor in state.copy().tensors().values()) if state else 0
-            ),
+            "disk": self._disk(state_bytes),
             "certificate": self._certificate(),
             "hub_crashed": self._crash() if running else "",
             "hub_reset": self._lost_state(),
@@ -224,7 +241,8 @@ class HubHealth:
 
     def _dropped_amendment(self) -> str:
         if (notice := self._run.requests.notice) != self._notice:
-            self._notice, self._noticed_at = notice, self._now()
+            self._notice = notice
+            self._noticed_at = self._now()
         return notice if self._now() - self._noticed_at < NOTICE_S else ""
 
     def _lost_state(self) -> str:
@@ -262,7 +280,8 @@ class HubHealth:
             return ""
         with suppress(OSError, ValueError):  # `reload_credentials` reports an unreadable file
             for certificate in x509.load_pem_x509_certificates(Path(self._cert).read_bytes()):
-                begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+                begins = certificate.not_valid_before_utc
+                ends = certificate.not_valid_after_utc
                 left_s = ends.timestamp() - self._now()
                 if left_s < min(EXPIRY_S, (ends - begins).total_seconds() / 3):
                     return (

@@ -1,4 +1,4 @@
-"""The hub's routes for `torchtitan-diloco rollback`, which return the run to one of the hub's milestones."""
+"""The hub's routes by which an operator changes a live run: `rollback` to one of the hub's milestones, and `amend`."""
 
 import asyncio
 import logging
@@ -33,16 +33,18 @@ from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 
-# JOINED operator_routes
-
 REMEDY = "the hub has no usable milestone (milestones.interval); give the run folder of any site, which has its checkpoints"
+"""What to do if the hub has nothing to roll back to."""
+AMENDMENT_LIMIT = 64 << 10  # bytes
 
 
 class Rollbacks:
     """Serves one rollback at a time. ``is_relay`` means that the hub only relays a gossip run's messages."""
 
     def __init__(self, service: Service, is_relay: bool) -> None:
-        self._hub, self._is_relay, self._lock = service.hub, is_relay, asyncio.Lock()
+        self._hub = service.hub
+        self._is_relay = is_relay
+        self._lock = asyncio.Lock()
         service.add_route("GET", ROLLBACK_ROUTE, self._list, READERS)
         service.add_route("POST", ROLLBACK_ROUTE, self._roll_back, OPERATORS)
 
@@ -50,7 +52,8 @@ class Rollbacks:
         """List those of the surviving history. Raises RequestError."""
         if self._is_relay:
             raise RequestError("refused", unsupported("gossip"))
-        found, state = await asyncio.to_thread(self._hub.run.store.milestones), self._hub.run.state
+        found = await asyncio.to_thread(self._hub.run.store.milestones)
+        state = self._hub.run.state
         return [m for m in found if state and m.outer and not is_discarded(m.outer, state.rollbacks, m.step)]
 
     async def _history(self, milestones: list[Milestone]) -> History:
@@ -93,7 +96,8 @@ class Rollbacks:
             )
         ends = [run_positions(run.state.describe())] if skip_data else []
         description = rolled_back(state.describe(), milestone.step, run.state.rollbacks, time.time(), ends)
-        state.positions, state.rollbacks = description["positions"], rollbacks_of(description)
+        state.positions = description["positions"]
+        state.rollbacks = rollbacks_of(description)
         state.leases = leases_of(description)
         self._hub.roll_back(state)
         logger.warning("an operator has rolled the run back to step %d", milestone.step)
@@ -109,17 +113,12 @@ def _damage(milestone: Milestone) -> str:
     return incomplete(milestone.path, tensors)
 
 
-# JOINED amendments
-# The hub's routes for `torchtitan-diloco amend`.
-
-REQUEST_LIMIT = 64 << 10  # bytes
-
-
 class Amendments:
     """Serves the requests and their list. ``is_relay`` means that the hub only relays a gossip run's messages."""
 
     def __init__(self, service: Service, is_relay: bool) -> None:
-        self._hub, self._is_relay = service.hub, is_relay
+        self._hub = service.hub
+        self._is_relay = is_relay
         service.add_route("GET", AMENDMENTS_ROUTE, self._list, READERS)
         service.add_route("POST", AMENDMENTS_ROUTE, self._request, OPERATORS)
 
@@ -129,7 +128,7 @@ class Amendments:
         return JSONResponse(msgspec.to_builtins(listing))
 
     async def _request(self, request: Request) -> Response:
-        changes = decoded(await body_of(request, REQUEST_LIMIT), AmendRequest, "amendment").changes
+        changes = decoded(await body_of(request, AMENDMENT_LIMIT), AmendRequest, "amendment").changes
         if self._is_relay:
             raise RequestError(
                 "malformed", 'no setting can be changed in a live run with semi_sync.method = "gossip"'

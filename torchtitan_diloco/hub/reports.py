@@ -1,4 +1,7 @@
-"""Collect the islands' reports, over HTTP and from spools. They never affect membership or a merge's result."""
+"""Collect the islands' reports, over HTTP and from spools, and push the alerts that they show.
+
+Reports never affect membership or a merge's result.
+"""
 
 import asyncio
 import logging
@@ -49,10 +52,9 @@ from torchtitan_diloco.util.units import duration
 
 logger = logging.getLogger(__name__)
 
-# JOINED reports
-
 SAVE_S = 5.0
 SCAN_S = 1.0
+CHECK_S = 2.0  # between searches for alerts
 MISSED_S = 5.0
 """A member that has sent no heartbeat for this long may have died, although the hub has not dropped it yet."""
 REPEAT_S = 600.0
@@ -76,11 +78,15 @@ class Reports:
         cert: str = "",
         limits: AlertsConfig | None = None,
     ) -> None:
-        self._service, self._name, self._folder, self._relay = service, name, folder, relay
+        self._service = service
+        self._name = name
+        self._folder = folder
+        self._relay = relay
         self._run_id = run_id
         self._spools: dict[Path, spool_files.Inbox | None] = dict.fromkeys(spools)
         self._latest = load_reports(folder) if folder else {}
-        self._saved, self._loaded = dict(self._latest), dict(self._latest)
+        self._saved = dict(self._latest)
+        self._loaded = dict(self._latest)
         self._heard: set[Member] = set()  # seen with a heartbeat by this process
         self._warned: dict[str, float] = {}
         self._limits = limits or AlertsConfig()
@@ -113,7 +119,8 @@ class Reports:
 
     def run(self) -> Run:
         """Combine the reports with the hub's own knowledge of who is alive."""
-        members, now = self._members(), time.time()
+        members = self._members()
+        now = time.time()
         run = Run(self._name, {island: membership_report(member) for island, member in members.items()})
         for island, received in self._latest.items():
             report = run.islands[island] = received.aged(now)
@@ -131,7 +138,8 @@ class Reports:
                 )
                 report.summary = replace(report.summary, state="silent", reason=reason)
         run.expect()
-        run.hub, run.hub_state = self._health.report(), self._state()
+        run.hub = self._health.report()
+        run.hub_state = self._state()
         for island, watch in run.hub_state.watches.items():
             if (known := run.islands.get(island)) and known.unmerged_s is not None:
                 known.unmerged_s = watch.unmerged_s
@@ -244,9 +252,8 @@ class Reports:
 
     def _spool_inbox(self, spool: Path) -> spool_files.Inbox:
         refused = spool_files.folders(spool, self._run_id)[2]
-        return spool_files.Inbox(
-            report_folder(spool, self._run_id), refused, proves=self._service.access.proves
-        )
+        folder = report_folder(spool, self._run_id)
+        return spool_files.Inbox(folder, refused, proves=self._service.access.proves)
 
     def _scan(self) -> list[spool_files.Message]:
         found = []
@@ -334,7 +341,8 @@ def _is_older(report: IslandReport, known: IslandReport) -> bool:
 
 def _apply_membership(report: IslandReport, member: dict[str, Any]) -> None:
     """Correct the state of an island that has departed or restarted since its report."""
-    known, summary = membership_report(member).summary, report.summary
+    known = membership_report(member).summary
+    summary = report.summary
     same = member["incarnation"] == summary.incarnation
     departed = same and summary.state in ACTIVE and known.state not in ACTIVE
     has_exited = report.alive is False
@@ -346,20 +354,16 @@ def _apply_membership(report: IslandReport, member: dict[str, Any]) -> None:
         report.summary = replace(summary, state=known.state, reason=reason or known.reason)
     elif not same and known.state in ACTIVE and not _has_outlived(report, member):
         report.summary = replace(summary, state=known.state, reason="")
-        report.alive, report.delay_s = True, report.quiet_s
-
-
-# JOINED alerts
-# Push the alerts that the hub sees, without holding up its event loop.
-
-CHECK_S = 2.0
+        report.alive = True
+        report.delay_s = report.quiet_s
 
 
 class HubAlerts:
-    """Follows the run that ``read`` returns."""
+    """Pushes the alerts of the run that ``read`` returns, without holding up the hub's event loop."""
 
     def __init__(self, config: AlertsConfig, name: str, folder: Path | None, read: Callable[[], Run]) -> None:
-        self._push, self._read = AlertPush(config, name, folder and HubPaths(folder).alerts), read
+        self._push = AlertPush(config, name, folder and HubPaths(folder).alerts)
+        self._read = read
         self._has_failed = False
 
     async def follow(self) -> None:
@@ -379,7 +383,6 @@ class HubAlerts:
             self._push.close(0.0)
             return
         # The next hub raises the same kind, so one that fails at every start sends a single message.
-        self._push.observe(
-            self._read(), [Alert("hub_crashed", f"the hub has stopped: {fault}")] if fault else []
-        )
+        crash = [Alert("hub_crashed", f"the hub has stopped: {fault}")] if fault else []
+        self._push.observe(self._read(), crash)
         self._push.close()

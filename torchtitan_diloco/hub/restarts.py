@@ -1,5 +1,8 @@
 """`hub serve --restart`: run the hub as a child process, and start it again when it ends or freezes.
 
+The hub's heartbeats let the supervisor tell a frozen hub from a busy one. A heartbeat is the hub's port, or 0 before it
+listens. It travels through a pipe, which also works on a full disk.
+
 `lighthouse --restart` runs the Lighthouse in the same way.
 """
 
@@ -27,10 +30,14 @@ from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
-# JOINED heartbeat
-# The hub's heartbeats to its supervisor, `hub serve --restart`, from which that tells a frozen hub from a busy one.
-#
-# A heartbeat is the hub's port, or 0 before it listens. It travels through a pipe, which also works on a full disk.
+EXIT_REPLACED = 3
+"""Exit code of `hub serve` when another hub has taken over. A restart would make the two take turns forever."""
+FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
+STABLE_S = 600.0
+"""Running time after which the next delay is the shortest again."""
+KILL_S = 120.0
+"""Time in which a killed hub must have released its memory and ended."""
+POLL_S = 0.1
 
 PIPE = "TORCHTITAN_DILOCO_SUPERVISOR_FD"
 """Environment variable with the descriptor of the pipe."""
@@ -103,7 +110,7 @@ class HeartbeatMonitor:
     def poll(self) -> str:
         """Read the heartbeats. Return how the hub is frozen, or "" if it is not."""
         now = self._now()
-        with suppress(BlockingIOError):
+        with suppress(BlockingIOError):  # no heartbeat has arrived
             if beats := os.read(self._pipe, 4096 * BEAT.size):
                 (self.port,) = BEAT.unpack(beats[-BEAT.size :])
                 self._beat_at = self._active_at = now
@@ -121,23 +128,11 @@ class HeartbeatMonitor:
         return ""
 
     def _main_thread_cpu_s(self) -> float:
-        with suppress(psutil.Error):
+        with suppress(psutil.Error):  # the hub has just ended
             for thread in psutil.Process(self._pid).threads():
                 if thread.id == self._pid:
                     return float(thread.user_time + thread.system_time)
         return self._cpu_s
-
-
-# JOINED restarts
-
-EXIT_REPLACED = 3
-"""Exit code of `hub serve` when another hub has taken over. A restart would make the two take turns forever."""
-FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
-STABLE_S = 600.0
-"""Running time after which the next delay is the shortest again."""
-KILL_S = 120.0
-"""Time in which a killed hub must have released its memory and ended."""
-POLL_S = 0.1
 
 
 def supervise(
@@ -162,11 +157,14 @@ def supervise(
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, lambda received, _: stops.append(received))
-    last_port, ends, delay_s = 0, 0, FIRST_DELAY_S
+    last_port = 0
+    ends = 0
+    delay_s = FIRST_DELAY_S
 
     def on_listening(port: int) -> None:
         nonlocal last_port, ends
-        last_port, ends = port, 0
+        last_port = port
+        ends = 0
         if port_file is not None:
             write_port(port_file, port)
 
@@ -177,7 +175,8 @@ def supervise(
                 command(last_port), lambda: bool(stops), on_listening, on_failure, freeze_timeout_s, name
             )
         except OSError as error:  # the host is out of memory, or the environment is being replaced
-            code, why = EXIT_FAILED, f"the {name} cannot be started: {error}"
+            code = EXIT_FAILED
+            why = f"the {name} cannot be started: {error}"
         if stops and code == -signal.SIGTERM:  # it was still importing
             break
         if stops or code == EXIT_REPLACED or not (last_port or unattended):
@@ -187,22 +186,14 @@ def supervise(
         if time.monotonic() - began >= STABLE_S:
             delay_s = FIRST_DELAY_S
         logger.warning("%s; starting it again in %g s", why, delay_s)
-        if (ends := ends + 1) == 2:
+        ends += 1
+        if ends == 2:
             on_failure(why)
         restart_at = time.monotonic() + delay_s
         while not stops and time.monotonic() < restart_at:
             time.sleep(POLL_S)
         delay_s = min(2 * delay_s, LONGEST_DELAY_S)
     return EXIT_DONE
-
-
-def push_failure(config: RunConfig, why: str) -> None:
-    """Raise the alert for a hub that cannot do so itself. The hub ends it once it is back."""
-    from torchtitan_diloco.net.alerts import AlertPush
-
-    push = AlertPush(config.alerts, config.job.name, HubPaths(hub_folder(config)).alerts)
-    push.add("hub_crashed", f"the hub is down, and its restart has failed ({why}); see its log")
-    push.close()
 
 
 def _run_once(
@@ -267,3 +258,12 @@ def _kill_frozen(hub: Child, how: str, on_failure: Callable[[str], None]) -> Non
         why = f"process {hub.pid} is frozen and cannot be killed, as when a file system hangs"
         logger.error("%s", why)
         on_failure(why)
+
+
+def push_failure(config: RunConfig, why: str) -> None:
+    """Raise the alert for a hub that cannot do so itself. The hub ends it once it is back."""
+    from torchtitan_diloco.net.alerts import AlertPush
+
+    push = AlertPush(config.alerts, config.job.name, HubPaths(hub_folder(config)).alerts)
+    push.add("hub_crashed", f"the hub is down, and its restart has failed ({why}); see its log")
+    push.close()

@@ -51,13 +51,19 @@ from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 
-# JOINED spool_parts
-# The hub's tensors as streams of bytes for spool files, whether this process or a worker holds them.
+PAUSE_S = 0.25  # folder polling interval
+NOTES_S = 1.0  # minimum interval between notes to an island
+KEEPALIVE_S = 60.0  # longest interval between notes to an island that sends heartbeats
+NO_WAIT = Wait("")
+
+
+class Unanswered(Exception):
+    """The service has stopped, or has failed on a request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """A tensor to send with a response.
+    """A tensor to stream into a response's file, whether this process or a worker holds it.
 
     Attributes:
         pin: Keeps the tensor available. None for a result in a worker's log.
@@ -85,23 +91,10 @@ class Attachment:
         for start in range(0, self.nbytes, PIECE):
             size = min(PIECE, self.nbytes - start)
             if self.place:
-                yield worker_at(run, self.place).relay("GET", self.place, member, offset=start, size=size)
+                yield _worker_at(run, self.place).relay("GET", self.place, member, offset=start, size=size)
             else:
                 assert self.pin is not None
                 yield read_bytes(self.pin.data, start, start + size)
-
-
-def worker_at(run: HubRun, place: str) -> Worker:
-    assert isinstance(run.backend, WorkerPool)
-    return run.backend.at(place)
-
-
-# JOINED spool
-
-PAUSE_S = 0.25  # folder polling interval
-NOTES_S = 1.0  # minimum interval between notes to an island
-KEEPALIVE_S = 60.0  # longest interval between notes to an island that sends heartbeats
-NO_WAIT = Wait("")
 
 
 @dataclass(slots=True)
@@ -147,7 +140,10 @@ class SpoolReader:
         self, spool: Path, service: Service, run_id: str, lease_s: float, broken: Callable[[BaseException], None]
     ) -> None:  # fmt: skip
         """Raises UserError when the folder cannot be written."""
-        self._spool, self._hub, self._run_id, self._lease_s = spool, service.hub, run_id, lease_s
+        self._spool = spool
+        self._hub = service.hub
+        self._run_id = run_id
+        self._lease_s = lease_s
         self._broken = broken
         self._require_protocol = service.require_protocol
         up, down, refused = folders(spool, run_id)
@@ -199,7 +195,8 @@ class SpoolReader:
             await self._note(sender)
 
     async def _take(self, message: Message) -> None:
-        name, member = message.name, message.member
+        name = message.name
+        member = message.member
         if not message.proven:
             await self._reject(message)
             return
@@ -208,12 +205,13 @@ class SpoolReader:
             return
         sender = self._senders.setdefault(member, Sender(member, message.started))
         if name.kind == "join":
-            for incarnation in strings(message.body.get("replaces")) - {member.incarnation}:
+            for incarnation in _strings(message.body.get("replaces")) - {member.incarnation}:
                 self._hub.membership.incarnations.end(Member(member.island, incarnation))
         if name.kind != NOTE:
             sender.pending[str(name)] = message
         elif name.sequence > sender.noted:
-            sender.noted, sender.is_owed_note = name.sequence, True
+            sender.noted = name.sequence
+            sender.is_owed_note = True
             await self._handle_note(sender, message)
 
     def _successor(self, member: Member) -> Sender | None:
@@ -237,7 +235,7 @@ class SpoolReader:
 
     async def _handle_note(self, sender: Sender, note: Message) -> None:
         """Process a heartbeat note, which lists the files that the island read or received damaged."""
-        read, refused = (strings(note.body.get(key)) for key in ("read", "refused"))
+        read, refused = (_strings(note.body.get(key)) for key in ("read", "refused"))
         gone = {name for name in refused if not await asyncio.to_thread(self._outbox.intact, name)}
         await asyncio.to_thread(self._outbox.collect, sender.member.island, read)
         numbers = lambda names: {
@@ -302,8 +300,6 @@ class SpoolReader:
             except (RequestError, Unanswered) as error:
                 logger.debug("%s: %s", message.name, error)
 
-    # ---- requests --------------------------------------------------------------------------------------------------
-
     async def _join(self, sender: Sender, message: Message, _: int) -> bool:
         try:
             self._require_protocol(message.member.island, message.body)
@@ -311,23 +307,15 @@ class SpoolReader:
             # As an answer, this would be retried until the walltime. A wait ends after lighthouse.patience_s.
             sender.wait = Wait(f"an upgrade: {error}")
             return False
-        holder, over = (
-            self._hub.membership.holder(message.member.island),
-            self._hub.membership.incarnations.is_over,
-        )
-        if (
-            holder
-            and holder.member != message.member
-            and holder.lease_s is not None
-            and not over(message.member)
-        ):
+        holder = self._hub.membership.holder(message.member.island)
+        is_over = self._hub.membership.incarnations.is_over(message.member)
+        if holder and holder.member != message.member and holder.lease_s is not None and not is_over:
             # Drop the earlier incarnation now: a spool lease is too long to wait out.
             self._hub.leave(holder.member, "failure")
         for label, path in message.parts.items():
             try:
-                await self._put(
-                    message.member, f"/state/{label}", path, self._hub.bring(message.member, label)
-                )
+                upload = self._hub.bring(message.member, label)
+                await self._put(message.member, f"/state/{label}", path, upload)
             except RequestError as error:
                 logger.info("%s: %s", message.name, error)  # the hub will request the tensors again
         reply = await self._request(message.member, "POST", "/join", message.body)
@@ -369,19 +357,23 @@ class SpoolReader:
         reply = await self._request(message.member, "POST", "/log", message.body, wait=0)
         if reply["entries"] == []:
             return False
-        parts, parent = {}, str(message.body.get("from"))
+        parts = {}
+        parent = str(message.body.get("from"))
         for i, entry in enumerate(reply["entries"] or ()):
             if (logged := self._hub.run.log.after(parent)) is None:
                 return False  # the log has moved on meanwhile
             if logged.record.nbytes:
                 parts[f"result.{i}"] = Attachment.of_result(self._hub.run, logged)
-            entry["at"], parent = f"/log/result.{i}", logged.child
+            entry["at"] = f"/log/result.{i}"
+            parent = logged.child
         await self._answer(message, {"reply": reply}, parts)
         return True
 
     async def _slot(self, sender: Sender, message: Message, slot: int) -> bool:
         """Submit header and payload, and respond with the slot's outcome."""
-        member, body, name = message.member, message.body, str(message.name)
+        member = message.member
+        body = message.body
+        name = str(message.name)
         path = message.parts.get("payload")
         reply: dict[str, Any] = Unknown().to_json()
         if name in sender.announced:
@@ -392,9 +384,8 @@ class SpoolReader:
             except RequestError as error:
                 if error.kind != "stranger" or not body.get("admit"):
                     raise
-                await self._request(
-                    member, "POST", "/admit", body["admit"]
-                )  # the separate admit message has not arrived yet
+                # The separate admit message has not arrived yet.
+                await self._request(member, "POST", "/admit", body["admit"])
                 return False
             sender.announced = {*sender.announced, name} & self._inbox.listed
         if reply["status"] == "open":
@@ -445,7 +436,7 @@ class SpoolReader:
     async def _has_submissions(self, leave: Message) -> bool:
         """Whether the deltas that an island sent as it stopped have arrived. A mirror copies files in any order."""
         numbers = leave.body.get("submissions")
-        with suppress(RequestError):
+        with suppress(RequestError):  # the hub would accept none of them
             for number in numbers if isinstance(numbers, list) else ():
                 self._hub.membership.stopping(leave.member)
                 if type(number) is int:
@@ -454,12 +445,13 @@ class SpoolReader:
                         return False
         return True
 
-    def _catch_up(self, offer: dict[str, Any], holds: Any) -> dict[str, Attachment]:
+    def _catch_up(self, offer: dict[str, Any], holds: object) -> dict[str, Attachment]:
         """Return the logged results that lead to the offered state, or its tensors if those are smaller.
 
         Results are listed in the offer's "entries". They are sent only to an island that gives the key of its state.
         """
-        log, tensors = self._hub.run.log, self._lacking(offer, holds)
+        log = self._hub.run.log
+        tensors = self._lacking(offer, holds)
         start = holds.get("key") if isinstance(holds, dict) else None
         entries = log.between(str(start), state_key(offer["state"]))
         if not entries or sum(e.record.nbytes for e in entries) > sum(p.nbytes for p in tensors.values()):
@@ -479,7 +471,7 @@ class SpoolReader:
         ]
         return results
 
-    def _lacking(self, offer: Mapping[str, Any], holds: Any) -> dict[str, Attachment]:
+    def _lacking(self, offer: Mapping[str, Any], holds: object) -> dict[str, Attachment]:
         """Return the offered tensors, except those of fragments that the island already holds."""
         has = holds.get("fragments") if isinstance(holds, dict) else None
         known = has if isinstance(has, list) else []
@@ -493,23 +485,19 @@ class SpoolReader:
     def _release_results(self, sender: Sender) -> None:
         """Let the hub release results already written to the spool, without waiting for the island to apply them."""
         holder = self._hub.membership.holder(sender.member.island)
-        if (
-            holder is None
-            or holder.member != sender.member
-            or self._hub.run.state is None
-            or self._hub.policy.schedules
-        ):
+        if holder is None or holder.member != sender.member:
+            return
+        if self._hub.run.state is None or self._hub.policy.schedules:
             return
         slots = [int(m.name.kind[5:]) for m in sender.pending.values() if m.name.kind.startswith("slot-")]
         holder.reached(min([self._hub.run.state.slot, *slots]))
-
-    # ---- files -----------------------------------------------------------------------------------------------------
 
     async def _answer(
         self, to: Message, body: Mapping[str, Any], parts: Mapping[str, Attachment] | None = None
     ) -> None:
         """Raises Unanswered if a worker no longer has a part, so that the request is handled again."""
-        name, run = to.name, self._hub.run
+        name = to.name
+        run = self._hub.run
 
         def write() -> None:
             try:
@@ -550,10 +538,10 @@ class SpoolReader:
         is_keepalive = sender.is_owed_note and quiet_s >= KEEPALIVE_S
         if quiet_s < NOTES_S or (note == sender.last_note and not is_keepalive):
             return
-        self._sequence = max(
-            self._sequence + 1, int(time.time() * 1000)
-        )  # later than those of an earlier hub
-        sequence, member = self._sequence, sender.member
+        # The clock makes the numbers later than those of an earlier hub.
+        self._sequence = max(self._sequence + 1, int(time.time() * 1000))
+        sequence = self._sequence
+        member = sender.member
         others = self._senders.keys() - {member}  # an incarnation that is still served keeps its note
         is_own = lambda n: n.member.island == member.island and n.member not in others
 
@@ -562,27 +550,27 @@ class SpoolReader:
             self._outbox.remove(lambda n: n.kind == NOTE and is_own(n) and n.sequence != sequence)
 
         await asyncio.to_thread(write)
-        sender.last_note, sender.last_note_at = note, time.monotonic()
+        sender.last_note = note
+        sender.last_note_at = time.monotonic()
         sender.is_owed_note = False
-
-    # ---- the service -----------------------------------------------------------------------------------------------
 
     async def _put(self, member: Member, path: str, file: Path, upload: Upload, **query: int) -> None:
         """Send what an upload lacks of a file to ``path``, or to its worker. Raises RequestError, Damaged or OSError."""
-        size, place = file.stat().st_size, upload.place
+        size = file.stat().st_size
+        place = upload.place
         for start, stop in upload.missing():
             for at in range(start, min(stop, size), PIECE):
                 chunk = await asyncio.to_thread(read_piece, file, at, min(at + PIECE, stop, size))
                 if place:
                     await asyncio.to_thread(
-                        worker_at(self._hub.run, place).relay, "PUT", place, member, chunk, offset=at
+                        _worker_at(self._hub.run, place).relay, "PUT", place, member, chunk, offset=at
                     )
                 else:
                     headers = {CHECKSUM: await asyncio.to_thread(xxhash.xxh3_64_hexdigest, chunk)}
                     await self._send(member, "PUT", path, {"offset": at, **query}, headers, chunk)
 
     async def _request(
-        self, member: Member, method: str, path: str, body: Any = None, **query: int
+        self, member: Member, method: str, path: str, body: object = None, **query: int
     ) -> dict[str, Any]:
         """Send a JSON request to the service. Raises RequestError or Unanswered."""
         try:
@@ -612,9 +600,10 @@ class SpoolReader:
             raise Unanswered(f"{method} {path} answers {response.status_code}") from None
 
 
-class Unanswered(Exception):
-    """The service has stopped, or has failed on a request."""
+def _worker_at(run: HubRun, place: str) -> Worker:
+    assert isinstance(run.backend, WorkerPool)
+    return run.backend.at(place)
 
 
-def strings(value: Any) -> set[str]:
+def _strings(value: object) -> set[str]:
     return {item for item in value if isinstance(item, str)} if isinstance(value, list) else set()

@@ -1,4 +1,7 @@
-"""Run the mirrors of [[hub.mirrors]] as child processes of the hub, and start them again when they end."""
+"""The spools by which sites reach the hub: the mirrors of [[hub.mirrors]], and the folders that a pattern matches.
+
+Each mirror runs as a child process of the hub, which starts it again when it ends.
+"""
 
 import asyncio
 import hashlib
@@ -22,11 +25,15 @@ from torchtitan_diloco.util.units import duration
 
 logger = logging.getLogger(__name__)
 
-# JOINED spool_sites
-
-RESTART_S = 2.0
+RESTART_S = 2.0  # before a mirror is started again
 STOP_S = 5.0
 POLL_S = 0.1
+SCAN_S = 2.0  # between searches for folders that match a pattern
+
+
+def is_pattern(spool: Path) -> bool:
+    """Return whether an entry stands for all subfolders of its parent."""
+    return spool.name == "*"
 
 
 def spool_of(entry: MirrorConfig, hub_folder: Path) -> Path:
@@ -103,9 +110,11 @@ def _supervise(entry: MirrorConfig, spool: Path, stop: threading.Event) -> None:
         try:
             # Wait for a mirror that was started by hand, or by a hub that has just been killed.
             mirror.lock(spool).close()
-            last, problem = "", f"ended with exit code {_run(command, stop)}; starting it again"
+            problem = f"ended with exit code {_run(command, stop)}; starting it again"
+            last = ""
         except BlockingIOError:
-            is_failure, problem = False, f"waits until the other mirror of {spool} ends"
+            is_failure = False
+            problem = f"waits until the other mirror of {spool} ends"
         except Exception as error:  # noqa: BLE001 - a site waits for this mirror, so try again
             problem = f"cannot start: {error}"
         if problem != last and not stop.is_set():
@@ -124,23 +133,16 @@ def _run(command: Sequence[str], stop: threading.Event) -> int | None:
     return child.stop(STOP_S)  # the transfer of a killed mirror would race with the next one's
 
 
-# JOINED spool_folders
-# Serve the spools that a pattern in ``hub.spools`` matches, so that a running hub can gain a site.
-
-SCAN_S = 2.0
-
-
-def is_pattern(spool: Path) -> bool:
-    """Return whether an entry stands for all subfolders of its parent."""
-    return spool.name == "*"
-
-
 class SpoolFolders:
-    """Watches the patterns among ``spools``. ``serve`` opens a spool and returns its task, or raises UserError."""
+    """Serves the folders that a pattern among ``spools`` matches, so that a running hub can gain a site.
+
+    ``serve`` opens a spool and returns its task, or raises UserError.
+    """
 
     def __init__(self, spools: Sequence[Path], serve: Callable[[Path], Coroutine[Any, Any, None]]) -> None:
         """Raises UserError if a pattern's parent cannot be created."""
-        self._parents, self._serve = [spool.parent for spool in spools if is_pattern(spool)], serve
+        self._parents = [spool.parent for spool in spools if is_pattern(spool)]
+        self._serve = serve
         self._served = {spool.resolve() for spool in spools}
         self._problems: set[str] = set()
         for parent in self._parents:

@@ -34,12 +34,9 @@ from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 
-# JOINED record_upload
-# Obtain the model record from a joining island, for the hub's milestones.
-
 
 class RecordUploads:
-    """Asks each joining island for the record until the store has it.
+    """Asks each joining island for the model record, which the hub's milestones need, until the store has it.
 
     An incarnation is asked once, so an unreadable record does not block its join. Used on the hub's event loop.
     """
@@ -78,9 +75,6 @@ class RecordUploads:
         """Return the buffer for the member's record, if that was requested."""
         sender, upload = self._coming.get(member.island, (None, None))
         return upload if sender == member else None
-
-
-# JOINED handshake
 
 
 class Handshake:

@@ -1,4 +1,7 @@
-"""Hub membership: one entry per island, held by one incarnation at a time and kept alive by heartbeats."""
+"""Hub membership: one entry per island, held by one incarnation at a time and kept alive by heartbeats.
+
+The hub's timeouts decide when an entry expires, on a clock that excludes the hub's own stalls.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Mapping
@@ -16,7 +19,69 @@ from torchtitan_diloco.outer.slots import MAX_STRETCH, Pace
 from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.util.runtime import time
 
-# JOINED membership
+HOUR_S = 3600.0
+WINDOWS = 2.0  # sync intervals to wait for an island: the current one, plus one as margin
+FIRST_STEP_S = 1.0  # time for a heartbeat to report a step that a late joiner has just finished
+AWAY_S = 1.0  # a longer gap between clock reads is a stall; a running hub reads several times a second
+
+Direction = Literal["upload", "download"]
+
+
+@dataclass(frozen=True, slots=True)
+class Timeouts:
+    """Hub timeouts.
+
+    Attributes:
+        lease_s: Heartbeat timeout; see ``Membership``.
+        hang_s: Training progress timeout; see ``Membership``.
+        wait_s: Time from a slot's first header until it proceeds without the missing ones.
+        windows: Minimum wait, in measured sync intervals of the slowest awaited island; 0 sets no minimum.
+        resume_together: All islands are starting now, so a stored run waits for them as a new run does.
+        max_stretch: The factor by which slow links may lengthen a decoupled run's sync interval; see ``pacing``.
+    """
+
+    lease_s: float = 5.0
+    hang_s: float = 600.0
+    wait_s: float = HOUR_S
+    windows: float = 0.0
+    resume_together: bool = False
+    max_stretch: float = MAX_STRETCH
+
+    @classmethod
+    def of(cls, config: HubConfig, resume_together: bool = False) -> "Timeouts":
+        """Take the settings of [hub]."""
+        return cls(
+            config.heartbeat_timeout_s,
+            config.hang_timeout_s,
+            HOUR_S if config.wait_s is None else config.wait_s,
+            WINDOWS if config.wait_s is None else 0.0,
+            resume_together,
+            config.max_stretch,
+        )
+
+    def header_timeout_s(self, window_s: float) -> float:
+        """Return the header timeout, given the sync interval of the slowest awaited island."""
+        return max(self.wait_s, self.windows * window_s)
+
+
+class ActiveClock:
+    """Monotonic clock that excludes hub stalls, such as a frozen machine or a hung disk.
+
+    Messages sent during a stall are still unread, so the stall must not expire leases or timeouts. The hub's event
+    loop reads the clock, so a blocked loop counts as a stall too.
+    """
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._last = now()
+        self._away = 0.0
+
+    def __call__(self) -> float:
+        now = self._now()
+        if now - self._last > AWAY_S:
+            self._away += now - self._last
+        self._last = now
+        return now - self._away
 
 
 class Phase(Enum):
@@ -30,9 +95,6 @@ class Phase(Enum):
 
 
 PRESENT = (Phase.JOINING, Phase.MEMBER)
-FIRST_STEP_S = 1.0  # time for a heartbeat to report a step that a late joiner has just finished
-
-Direction = Literal["upload", "download"]
 
 
 @dataclass(slots=True)
@@ -316,12 +378,12 @@ class Membership:
         return all(s.phase not in PRESENT or s.member.island == member.island for s in self._entries.values())
 
     def bootstrap_source(self, islands: int, rule: str) -> MemberEntry | None:
-        """Choose the member whose state bootstraps the run; None while too few have joined (see ``outer.quorum``)."""
+        """Choose the member whose state bootstraps the run; None while too few have joined (see ``may_bootstrap``)."""
         here = self.alive(Phase.JOINING)
         is_overdue = any(entry.overdue for entry in here)
         if not may_bootstrap(rule, islands, len(here), overdue=is_overdue):
             return None
-        # A rollback outranks more tokens. The lowest id breaks a tie, as between initial weights.
+        # A rollback takes precedence over more tokens. The lowest id breaks a tie, as between initial weights.
         return max(
             here,
             key=lambda s: (generation_of(s.state), s.tokens_total, int(s.state["slot"]), -s.member.island),
@@ -363,11 +425,11 @@ class Membership:
         """List the joiners among ``islands`` whose first step a slot stops waiting for after ``waited_s``."""
         joiners = {i: entry for i, entry in self.members.items() if entry.warming and entry.stepped is None}
 
-        def patience_s(entry: MemberEntry) -> float:
+        def timeout_s(entry: MemberEntry) -> float:
             # Islands that resume together compile at the same time, so they lose little by waiting for each other.
             return FIRST_STEP_S if entry.late else self._lease_s
 
-        return [i for i in islands if i in joiners and waited_s >= patience_s(joiners[i])]
+        return [i for i in islands if i in joiners and waited_s >= timeout_s(joiners[i])]
 
     def skip_stragglers(self, islands: list[int]) -> None:
         """Mark islands as stragglers that later slots do not wait for."""
@@ -393,70 +455,3 @@ class Membership:
         """Entries of admitted members, by island."""
         phase = Phase.MEMBER
         return {island: entry for island, entry in self._entries.items() if entry.phase is phase}
-
-
-# JOINED timeouts
-# The hub's timeouts and the clock that measures them.
-
-HOUR_S = 3600.0
-WINDOWS = 2.0  # sync intervals to wait for an island: the current one, plus one as margin
-
-
-@dataclass(frozen=True, slots=True)
-class Timeouts:
-    """Hub timeouts.
-
-    Attributes:
-        lease_s: Heartbeat timeout; see ``Membership``.
-        hang_s: Training progress timeout; see ``Membership``.
-        wait_s: Time from a slot's first header until it proceeds without the missing ones.
-        windows: Minimum wait, in measured sync intervals of the slowest awaited island; 0 sets no minimum.
-        resume_together: All islands are starting now, so a stored run waits for them as a new run does.
-        max_stretch: The factor by which slow links may lengthen a decoupled run's sync interval; see ``pacing``.
-    """
-
-    lease_s: float = 5.0
-    hang_s: float = 600.0
-    wait_s: float = HOUR_S
-    windows: float = 0.0
-    resume_together: bool = False
-    max_stretch: float = MAX_STRETCH
-
-    @classmethod
-    def of(cls, config: HubConfig, resume_together: bool = False) -> "Timeouts":
-        """Take the settings of [hub]."""
-        return cls(
-            config.heartbeat_timeout_s,
-            config.hang_timeout_s,
-            HOUR_S if config.wait_s is None else config.wait_s,
-            WINDOWS if config.wait_s is None else 0.0,
-            resume_together,
-            config.max_stretch,
-        )
-
-    def header_timeout_s(self, window_s: float) -> float:
-        """Return the header timeout, given the sync interval of the slowest awaited island."""
-        return max(self.wait_s, self.windows * window_s)
-
-
-AWAY_S = 1.0  # a longer gap between clock reads is a stall; a running hub reads several times a second
-
-
-class ActiveClock:
-    """Monotonic clock that excludes hub stalls, such as a frozen machine or a hung disk.
-
-    Messages sent during a stall are still unread, so the stall must not expire leases or timeouts. The hub's event
-    loop reads the clock, so a blocked loop counts as a stall too.
-    """
-
-    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
-        self._now = now
-        self._last = now()
-        self._away = 0.0
-
-    def __call__(self) -> float:
-        now = self._now()
-        if now - self._last > AWAY_S:
-            self._away += now - self._last
-        self._last = now
-        return now - self._away

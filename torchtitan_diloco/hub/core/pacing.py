@@ -1,8 +1,9 @@
-"""Pace a decoupled run to its islands' links, so that a slow link makes merges rarer instead of making deltas stale.
+"""How long the slots of a decoupled run wait for its islands: the grace window, and the pacing to their links.
 
-One rule serves both directions: a slot waits for an island whose bytes are late and still moving, until it is
-``hub.max_stretch`` times the usual time behind the previous slot. Late uploads delay the slot's merge. Late downloads delay
-its announcement, because an island cannot send a fresh delta without the fragment's previous result.
+Pacing lets a slow link make merges rarer instead of making deltas stale. One rule serves both directions: a slot waits for
+an island whose bytes are late and still moving, until it is ``hub.max_stretch`` times the usual time behind the previous
+slot. Late uploads delay the slot's merge. Late downloads delay its announcement, because an island cannot send a fresh delta
+without the fragment's previous result.
 """
 
 import logging
@@ -16,8 +17,7 @@ from torchtitan_diloco.outer.slots import GAIN, longest_gap
 
 logger = logging.getLogger(__name__)
 
-# JOINED pacing
-
+GAMMA = 0.5  # share of the slack to spend; the rest is left for the merge and the download
 REPORTED_CHANGE = 1.5
 """The factor by which the stretch must change before the hub logs it again."""
 MEASURE_S = 600.0
@@ -26,6 +26,33 @@ OVERDUE_SLOTS = 3
 """The fewest slots that must give up on it in that time. One or two do when an island starts or stops."""
 TOO_SLOW = 0.9
 """A link raises the alert below this share of the needed rate. At the limit, even a fast link carries only that rate."""
+
+
+def grace_s(step_times: Sequence[float], quorum_s: float, overlap: int, sync_every: int) -> float:
+    """Return how long to wait for more uploads after the quorum.
+
+    This is the adaptive grace window of Decoupled DiLoCo (arXiv 2604.21428, Eq. 3).
+
+    The paper spends part of the slack that ``overlap`` steps leave. A slow link has no slack, so the window has a floor: the
+    time the slowest island needs to reach a step boundary and upload as the quorum did. The cap of half a sync interval keeps
+    a very slow island from delaying every result.
+
+    Args:
+        step_times: Seconds per inner step of each training island.
+        quorum_s: Time from the announcement to the quorum, including uploads.
+        overlap: ``semi_sync.overlap``, the paper's tau.
+        sync_every: Inner steps per sync interval, the paper's H.
+    """
+    slowest = max(step_times, default=0.0)
+    slack = overlap * slowest - quorum_s
+    shortest_s = slowest + quorum_s
+    window_s = max(GAMMA * slack, shortest_s)
+    return min(window_s, longest_grace_s(step_times, sync_every))
+
+
+def longest_grace_s(step_times: Sequence[float], sync_every: int) -> float:
+    """Return half a sync interval of the fastest island, and at least two of its steps."""
+    return max(sync_every / 2, 2) * min(step_times, default=0.0)
 
 
 class Pacing:
@@ -157,34 +184,3 @@ class Pacing:
 
 def _mbit(bytes_per_s: float) -> str:
     return f"{float(f'{bytes_per_s * 8e-6:.3g}'):g} Mbit/s"
-
-
-# JOINED grace
-# The adaptive grace window of Decoupled DiLoCo (arXiv 2604.21428, Eq. 3).
-
-GAMMA = 0.5  # share of the slack to spend; the rest is left for the merge and the download
-
-
-def grace_s(step_times: Sequence[float], quorum_s: float, overlap: int, sync_every: int) -> float:
-    """Return how long to wait for more uploads after the quorum.
-
-    The paper spends part of the slack that ``overlap`` steps leave. A slow link has no slack, so the window has a floor: the
-    time the slowest island needs to reach a step boundary and upload as the quorum did. The cap of half a sync interval keeps
-    a very slow island from delaying every result.
-
-    Args:
-        step_times: Seconds per inner step of each training island.
-        quorum_s: Time from the announcement to the quorum, including uploads.
-        overlap: ``semi_sync.overlap``, the paper's tau.
-        sync_every: Inner steps per sync interval, the paper's H.
-    """
-    slowest = max(step_times, default=0.0)
-    slack = overlap * slowest - quorum_s
-    shortest_s = slowest + quorum_s
-    window_s = max(GAMMA * slack, shortest_s)
-    return min(window_s, longest_grace_s(step_times, sync_every))
-
-
-def longest_grace_s(step_times: Sequence[float], sync_every: int) -> float:
-    """Return half a sync interval of the fastest island, and at least two of its steps."""
-    return max(sync_every / 2, 2) * min(step_times, default=0.0)

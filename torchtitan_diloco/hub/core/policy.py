@@ -1,4 +1,4 @@
-"""The interface of a round policy, which decides when a slot is merged and with whom."""
+"""Round policies, which decide when a slot is merged and with whom: their interface, and the barrier."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
@@ -16,8 +16,6 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.outcome import Cause
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
-
-# JOINED policy
 
 
 @dataclass(slots=True)
@@ -112,18 +110,12 @@ class RoundPolicy(ABC):
         """Continue from a stored or adopted state."""
 
 
-# JOINED barrier
-# The round policy of DiLoCo and local SGD: every slot waits for all members.
-#
-# A slot opens with its first header. Participants are selected once every member has sent a header. Slots are merged in
-# order, when their payloads are complete. An island that misses a commit heals from the hub's state.
-
-
 class BarrierRounds(RoundPolicy):
-    """Islands open the slots, and only a timeout or a departure lets one proceed without a member.
+    """The policy of DiLoCo and local SGD: only a timeout or a departure lets a slot proceed without a member.
 
-    Only the oldest open slot selects participants, since it may change the anchor of a later one. Used on the hub's
-    event loop.
+    A slot opens with its first header, and selects participants once every member has sent one. Only the oldest open slot
+    does so, since it may change the anchor of a later one. Slots are merged in order, when their payloads are complete. An
+    island that misses a commit heals from the hub's state. Used on the hub's event loop.
     """
 
     def __init__(self, hub: HubContext) -> None:

@@ -26,15 +26,14 @@ from torchtitan_diloco.outer.spec import RunDefaults, as_settings, identity_in
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 from torchtitan_diloco.store.milestones import step_at
 
-# JOINED receipts
-# Remember the slots that consumed each island's latest deltas, however long the island is away.
-
+REMEMBERED = 256  # slot outcomes retained for late requests
+PAUSE_S = 5.0  # within which a joining island asks again
 OUTSTANDING = 2
 """Deltas that an island can have outstanding per fragment: a regular one, and the one that it sends as it stops."""
 
 
 class ReceiptLog:
-    """The latest slot records of each island and fragment.
+    """The records of the slots that consumed each island's latest deltas, per fragment, however long the island is away.
 
     They are saved with the state and sent to a returning island, which then knows which deltas not to send again. So a
     delta counts once, even if both sides restart. Used on the hub's event loop.
@@ -78,12 +77,6 @@ class ReceiptLog:
         # A delta that is older than all remembered ones is a late duplicate, whose receipt they have displaced.
         forgotten = len(records) == OUTSTANDING and all(number < each.number_of(island) for each in records)
         return records[0] if forgotten else None
-
-
-# JOINED run
-
-REMEMBERED = 256  # slot outcomes retained for late requests
-PAUSE_S = 5.0  # within which a joining island asks again
 
 
 class HubRun:
@@ -164,8 +157,6 @@ class HubRun:
             self._paused_until = self._now() + PAUSE_S
         return self.is_merging
 
-    # ---- starting --------------------------------------------------------------------------------------------------
-
     def load(self) -> StoredState | None:
         """Load the stored run, if there is one, and replay the result log. Raises UserError."""
         stored = self.store.load()
@@ -227,9 +218,8 @@ class HubRun:
         if (identity := identity_in(spec.settings)) and not identity_in(self.spec.settings):
             self.spec = replace(self.spec, settings={**self.spec.settings, **as_settings(identity)})
         outputs = spec.settings.get(model_outputs.SETTING)
-        if outputs and not model_outputs.are_comparable(
-            outputs, self.spec.settings.get(model_outputs.SETTING)
-        ):
+        known = self.spec.settings.get(model_outputs.SETTING)
+        if outputs and not model_outputs.are_comparable(outputs, known):
             self.spec = replace(self.spec, settings={**self.spec.settings, model_outputs.SETTING: outputs})
 
     def adopt(self, state: OuterState) -> None:
@@ -283,8 +273,6 @@ class HubRun:
         # The hub may have skipped the first slots after an adopted state. They have no records, and merged nothing.
         since = min([self.state.slot, self._adopted_at, *self.records, *self.receipts.records()])
         return Receipts(since, self.receipts.of(island))
-
-    # ---- slots -----------------------------------------------------------------------------------------------------
 
     def check_header(self, header: Header) -> None:
         """Raise RequestError if the header does not fit the run."""
@@ -378,8 +366,6 @@ class HubRun:
 
         self.payloads = {s: p for s, p in self.payloads.items() if s in self.records and is_wanted(s)}
         self.log.release(min(log_readers, default=float("inf")))
-
-    # ---- the disk --------------------------------------------------------------------------------------------------
 
     def save(self, at_once: bool = False) -> None:
         """Save the state in the background if the disk policy says so. Raises Fenced."""

@@ -1,4 +1,4 @@
-"""The deltas of a decoupled run that wait at the hub for their fragment's next merge."""
+"""The deltas of a decoupled run that wait at the hub for their fragment's next merge, and the outlier guard on them."""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
@@ -9,8 +9,6 @@ from torchtitan_diloco.hub.core.run import OUTSTANDING
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.outliers import judge
 from torchtitan_diloco.outer.quorum import Header, Member
-
-# JOINED submissions
 
 
 @dataclass(slots=True)
@@ -85,10 +83,6 @@ class Submissions:
         return bool(found)
 
 
-# JOINED screening
-# The guard on deltas in a decoupled run, where a slot may hold a single delta and peers answer at other times.
-
-
 class Screened(NamedTuple):
     """The outliers with their reasons, and the deltas that must wait for another island's before they can be judged."""
 
@@ -97,7 +91,9 @@ class Screened(NamedTuple):
 
 
 class Screening:
-    """Remembers each island's latest merged header per fragment.
+    """The guard on deltas. It remembers each island's latest merged header per fragment.
+
+    That is necessary because a slot may hold a single delta, and peers answer at other times.
 
     A delta's peers are the deltas of present members that are based on the same version or a later one. Older deltas may
     predate a change of the learning rate, so they can only make it wait for a peer. Used on the hub's event loop.

@@ -1,4 +1,4 @@
-"""Authentication and authorization of hub requests."""
+"""Authentication and authorization of hub requests, with tokens and certificates that may change while the server runs."""
 
 import asyncio
 import hmac
@@ -18,7 +18,7 @@ from starlette.routing import Route
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.http.client import CHALLENGE, PROOF, client_proof, server_proof
+from torchtitan_diloco.net.http.client import CHALLENGE, PROOF, ROUTE, client_proof, server_proof
 from torchtitan_diloco.net.http.server import peer_of, rejection
 from torchtitan_diloco.net.http.tls import server_context
 from torchtitan_diloco.net.tokens import (
@@ -35,8 +35,6 @@ from torchtitan_diloco.store.folder import island_name
 
 logger = logging.getLogger(__name__)
 
-# JOINED auth
-
 FAILURES = 10  # wrong tokens per address and WINDOW_S before further ones are rate-limited
 WINDOW_S = 60.0
 PEERS = 4096  # addresses tracked for rate limiting
@@ -48,9 +46,11 @@ SPOOL = "spool"
 READERS = frozenset({READER, OPERATOR})
 OPERATORS = frozenset({OPERATOR})
 
+T = TypeVar("T")
+
 
 class Access:
-    """Access control. ``tokens`` maps names to digests (see ``auth_tokens.hub_digests``).
+    """Access control. ``tokens`` maps names to digests (see ``net.tokens.hub_digests``).
 
     None allows every request. It is for simulations, and no command serves with it.
     """
@@ -58,7 +58,8 @@ class Access:
     def __init__(
         self, tokens: Mapping[str, bytes] | None = None, now: Callable[[], float] = time.monotonic
     ) -> None:
-        self._tokens, self._now = tokens, now
+        self._tokens = tokens
+        self._now = now
         self._failures: dict[str, list[float]] = {}
 
     def replace(self, tokens: Mapping[str, bytes]) -> None:
@@ -123,7 +124,8 @@ class Access:
         logger.warning("a wrong token from %s", source)
 
     def _name(self, token: str) -> str | None:
-        given, found = digest(token), None
+        given = digest(token)
+        found = None
         assert self._tokens is not None
         for name, known in self._tokens.items():  # compare all, to avoid a timing leak
             if hmac.compare_digest(given, known):
@@ -147,12 +149,11 @@ def _network(peer: str) -> str:
     return peer
 
 
-# JOINED challenge
-# The route by which a server proves that it holds a client's token. ``net.http.client`` is the client's side.
-
-
 def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = dict) -> Route:
-    """Build the route. ``headers`` returns those that the server adds to every response."""
+    """Build the route by which a server proves that it holds a client's token. ``HubAuth`` is the client's side.
+
+    ``headers`` returns those that the server adds to every response.
+    """
 
     async def answer(request: Request) -> Response:
         challenge = request.headers.get(CHALLENGE, "")
@@ -164,13 +165,7 @@ def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = d
         response.headers.update(headers())
         return response
 
-    return Route("/proof", answer)
-
-
-# JOINED reloading
-# Pick up changed tokens and certificates while a server runs.
-
-T = TypeVar("T")
+    return Route(ROUTE, answer)
 
 
 class WatchedFiles(Generic[T]):
@@ -180,7 +175,9 @@ class WatchedFiles(Generic[T]):
     """
 
     def __init__(self, paths: list[str], read: Callable[[], T], apply: Callable[[T], None]) -> None:
-        self._paths, self._read, self._apply = paths, read, apply
+        self._paths = paths
+        self._read = read
+        self._apply = apply
         self._seen: object = None  # the files may have changed since the server read them
         self._problem = ""
 
@@ -194,7 +191,8 @@ class WatchedFiles(Generic[T]):
                 self._apply(await asyncio.to_thread(self._read))
                 if self._seen is not None:
                     logger.info("reloaded %s", " and ".join(self._paths))
-            self._seen, self._problem = now, ""
+            self._seen = now
+            self._problem = ""
         except (OSError, UserError) as error:
             if self._problem != (problem := str(error)):
                 logger.warning("%s; the previous version stays in use", problem)
@@ -203,7 +201,8 @@ class WatchedFiles(Generic[T]):
 
 def reload_credentials(config: uvicorn.Config, access: Access, tokens: str) -> None:
     """Have a server check its certificate and the file ``tokens`` about once a second."""
-    cert, key = str(config.ssl_certfile or ""), str(config.ssl_keyfile or "")
+    cert = str(config.ssl_certfile or "")
+    key = str(config.ssl_keyfile or "")
     watched: list[WatchedFiles[Any]] = []
 
     def serve(context: ssl.SSLContext) -> None:
@@ -220,4 +219,5 @@ def reload_credentials(config: uvicorn.Config, access: Access, tokens: str) -> N
     if cert:
         watched.append(WatchedFiles([cert, key or cert], partial(server_context, cert, key), serve))
     if watched:
-        config.callback_notify, config.timeout_notify = check, 0
+        config.callback_notify = check
+        config.timeout_notify = 0

@@ -1,4 +1,8 @@
-"""Move large bodies between a connection and a tensor in a thread, so that the event loop only sees their headers."""
+"""How the hub and its workers receive requests and send bodies.
+
+Size and time limits apply before a request is handled. Large bodies move between a connection and a tensor in a thread, so
+that the event loop only sees their headers.
+"""
 
 import asyncio
 import threading
@@ -17,18 +21,24 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from torchtitan_diloco.net.http.body import BODY_THREADS, CHUNK_LIMIT
 from torchtitan_diloco.net.http.server import HEADERS_LIMIT, ServerSocket, http_server, server_socket
 
-# JOINED limits
-# Size and time limits applied to requests before they are handled.
-
 HEADERS_S = 20.0  # from the connection, or a request's first byte, to the end of the headers
 BODY_S = 300.0  # from the end of the headers to the end of the body
+
+LARGE = 128 << 10
+"""Bytes from which a thread is cheaper than the event loop."""
+THREADS = 512
+"""Most bodies in threads at once. The event loop moves any further ones, so that none waits for a stalled link."""
+
+_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="body")  # they start on demand
+_free = threading.Semaphore(THREADS)
 
 
 class RequestLimits:
     """ASGI middleware that rejects a body of unknown or excessive length without reading it."""
 
     def __init__(self, app: ASGIApp, limit: int) -> None:
-        self._app, self._limit = app, limit
+        self._app = app
+        self._limit = limit
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         app = self._app
@@ -73,29 +83,11 @@ class TimeoutProtocol(H11Protocol):
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._phase, self._timer = phase, None
+        self._phase = phase
+        self._timer = None
         if phase:
             seconds = self.headers_s if phase == "headers" else self.body_s
             self._timer = self.loop.call_later(seconds, self.transport.abort)
-
-
-# JOINED bodies
-
-LARGE = 128 << 10
-"""Bytes from which a thread is cheaper than the event loop."""
-THREADS = 512
-"""Most bodies in threads at once. The event loop moves any further ones, so that none waits for a stalled link."""
-
-_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="body")  # they start on demand
-_free = threading.Semaphore(THREADS)
-
-
-def server_of(app: ASGIApp, cert: str, key: str) -> uvicorn.Server:
-    """Build the server of the hub or a worker, which limits requests and moves large bodies in threads."""
-    limited = RequestLimits(app, CHUNK_LIMIT)
-    return http_server(
-        limited, keep_alive_s=90, shutdown_s=1, lifespan="auto", protocol=BodyProtocol, cert=cert, key=key
-    )
 
 
 class BodyProtocol(TimeoutProtocol):
@@ -111,7 +103,7 @@ class BodyProtocol(TimeoutProtocol):
             self.scheme = "https" if self._socket.is_encrypted else "http"
             self.app = partial(self._run, self.app)
 
-    async def _run(self, app: Any, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _run(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         scope.setdefault("extensions", {})[BODY_THREADS] = self
         await app(scope, receive, send)
 
@@ -182,3 +174,11 @@ class BodyProtocol(TimeoutProtocol):
             self.conn.receive_data(pipelined)
         self.handle_events()
         self._enter("")
+
+
+def server_of(app: ASGIApp, cert: str, key: str) -> uvicorn.Server:
+    """Build the server of the hub or a worker, which limits requests and moves large bodies in threads."""
+    limited = RequestLimits(app, CHUNK_LIMIT)
+    return http_server(
+        limited, keep_alive_s=90, shutdown_s=1, lifespan="auto", protocol=BodyProtocol, cert=cert, key=key
+    )

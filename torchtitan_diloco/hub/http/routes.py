@@ -24,6 +24,7 @@ from starlette.types import Receive, Scope, Send
 
 from torchtitan_diloco.errors import OtherRelease, Resumable, UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, SPOOL, Access, challenge_route
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
@@ -51,93 +52,6 @@ from torchtitan_diloco.util.runtime import OnFailure, follow, report_only
 
 logger = logging.getLogger(__name__)
 
-# JOINED status
-# The hub's status report. It contains no tensors, settings or tokens.
-
-LAST = 10  # finalized slots shown
-
-
-def status_of(hub: Hub) -> dict[str, Any]:
-    """Return the status as JSON data, with durations on the hub's clock."""
-    state, now = hub.run.state, hub.now()
-    workers = hub.run.backend.describe()
-    return ({"workers": workers} if workers else {}) | {
-        "epoch": hub.run.store.epoch,
-        "step": hub.handshake.step,
-        "slot": state.slot if state else None,
-        "islands": members_of(hub),
-        "open": [
-            {
-                "slot": slot.slot,
-                "fragment": slot.fragment,
-                "began_s": round(now - slot.began, 1),
-                "heard": sorted(slot.by_island()),
-                "phase": "headers" if slot.participants is None else "merge" if slot.merging else "payloads",
-            }
-            for _, slot in sorted(hub.run.open.items())
-        ]
-        + _announced(hub),
-        "last": [
-            {
-                "slot": record.slot,
-                "status": record.status,
-                "participants": list(record.participants),
-                "tokens": record.tokens,
-                "reason": record.reason,
-            }
-            | ({"empty": True} if record.empty else {})
-            | ({"delta_norms": {str(i): norm for i, norm in record.norms.items()}} if record.norms else {})
-            | ({"rejected": record.rejected} if record.rejected else {})
-            for _, record in sorted(hub.run.records.items())[-LAST:]
-        ],
-        "fragments": [
-            {"version": held.version, "digest": held.digest, "tokens": held.tokens, "lineage": held.lineage}
-            for held in (state.states if state else ())
-        ],
-    }
-
-
-def members_of(hub: Hub, relay: Inbox | None = None) -> list[dict[str, Any]]:
-    """List the islands that have joined. Gossip's heartbeats carry no step, slot or timing."""
-    now = hub.now()
-    members: list[dict[str, Any]] = [
-        {
-            "island": entry.member.island,
-            "incarnation": entry.member.incarnation.rstrip("+"),  # a process adds one whenever it rejoins
-            "phase": entry.phase.value,
-            "why": entry.why,
-            "step": entry.step,
-            "slot": entry.slot,
-            "heard_s": round(now - entry.heard, 1),
-            "idle_s": round(entry.idle_s, 1),
-        }
-        for entry in hub.membership.all()
-    ]
-    unknown = {"why": "", "step": 0, "slot": None, "heard_s": None, "idle_s": None}
-    for island, status in sorted(relay.statuses().items()) if relay else ():
-        members.append(
-            {"island": island, "incarnation": status.incarnation, "phase": status.phase, **unknown}
-        )
-    return members
-
-
-def _announced(hub: Hub) -> list[dict[str, Any]]:
-    if (rounds := hub.rounds) is None:
-        return []
-    return [
-        {
-            "slot": each.slot,
-            "fragment": hub.run.clock.fragment_of(each.slot),
-            "began_s": round(hub.now() - each.began, 1),
-            "heard": sorted(member.island for member in rounds.submissions(each.slot)),
-            "phase": "quorum" if each.quorum_at is None else "grace",
-        }
-        for each in rounds.announced
-    ]
-
-
-# JOINED routes
-
 STATUS: dict[Kind, int] = {
     "malformed": 400, "stranger": 401, "forbidden": 403, "refused": 409, "unseated": 409, "gone": 410, "busy": 429,
     "rolled_back": 409, "other_run": 409, "other_release": 409, "other_defaults": 409,
@@ -147,10 +61,10 @@ LONGEST_POLL_S = 20.0  # proxies cut connections that are silent for longer
 TICK_S = 0.25
 UPGRADE_RETRY_S = 60.0
 SLOW_DISK_S = 5.0  # a merge that waits this long for the disk is reported
+SHOWN_SLOTS = 10  # finalized slots in the status
 
-_readers = ThreadPoolExecutor(
-    32, thread_name_prefix="chunk"
-)  # enough that disk reads do not delay the others
+# Enough threads that disk reads do not delay the other chunks.
+_readers = ThreadPoolExecutor(32, thread_name_prefix="chunk")
 
 T = TypeVar("T")
 Handler = Callable[[Request], Awaitable[Response]]
@@ -167,7 +81,9 @@ class Service:
         relay: Inbox | None = None,
     ) -> None:  # fmt: skip
         """Build the routes. ``stop`` is called with any fatal error. ``relay`` holds a gossip run's messages."""
-        self.hub, self._run_id, self._stop = hub, run_id, stop
+        self.hub = hub
+        self._run_id = run_id
+        self._stop = stop
         self.access = access or Access()
         self._merging = ThreadPoolExecutor(1, thread_name_prefix="merge")
         self._news = asyncio.Event()  # set once, and then replaced
@@ -250,10 +166,9 @@ class Service:
                 logger.warning("island %d is gone: %s", entry.member.island, entry.why)
             await (self._changed() if lost else self._advance())
 
-    # ---- every request ---------------------------------------------------------------------------------------------
-
     async def _answer(self, handler: Handler, who: frozenset[str], request: Request) -> Response:
-        headers, peer = request.headers, peer_of(request)
+        headers = request.headers
+        peer = peer_of(request)
         try:
             if who is ISLANDS and handler != self._terms and self._is_from_release_without_token(request):
                 self.require_protocol(whole(headers.get(ISLAND, ""), f"the header {ISLAND}"), {})
@@ -324,11 +239,13 @@ class Service:
         if (deadline := self.hub.policy.deadline()) is not None:
             delay = deadline - self.hub.now()
             self._grace = asyncio.get_running_loop().call_later(delay, self._spawn, self._advance)
-        state, rounds = self.hub.run.state, self.hub.rounds
+        state = self.hub.run.state
+        rounds = self.hub.rounds
         visible = state and state.slot, rounds and [each.slot for each in rounds.announced]
         if visible != self._visible:
             self._news.set()
-            self._visible, self._news = visible, asyncio.Event()
+            self._visible = visible
+            self._news = asyncio.Event()
 
     def _spawn(
         self, call: Callable[[], Coroutine[Any, Any, None]], on_failure: OnFailure | None = None
@@ -340,7 +257,7 @@ class Service:
         task.add_done_callback(self._tasks.discard)
         return follow(getattr(work, "__qualname__", "task"), task, on_failure=on_failure or self._stop)
 
-    async def _merge(self, job: Any) -> None:
+    async def _merge(self, job: MergeJob) -> None:
         began = self.hub.now()
         while not self.hub.make_room():
             self._is_write_backlog_full = True
@@ -361,12 +278,10 @@ class Service:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(query(request, "wait"), LONGEST_POLL_S)
         while not is_news(found := look()) and (left := deadline - loop.time()) > 0 and not self.ending():
-            with contextlib.suppress(TimeoutError):
+            with contextlib.suppress(TimeoutError):  # look again even without news
                 async with asyncio.timeout(min(left, 2 * TICK_S)):
                     await self._news.wait()
         return found
-
-    # ---- membership ------------------------------------------------------------------------------------------------
 
     async def _terms(self, request: Request) -> Response:
         protocol = query(request, "protocol") if "protocol" in request.query_params else UNNUMBERED
@@ -388,9 +303,8 @@ class Service:
             raise RequestError("malformed", f"invalid release: {error}") from None
         if mismatch := release.mismatch(here="the hub", there=f"island {island}"):
             self._warn_once(f"island {island} is refused: {mismatch}")
-            if (
-                release.protocol == UNNUMBERED
-            ):  # after any other kind, such an island may cancel its chain of jobs
+            if release.protocol == UNNUMBERED:
+                # After any other kind, such an island may cancel its chain of jobs.
                 raise Busy(str(mismatch), UPGRADE_RETRY_S)
             raise RequestError("other_release", str(mismatch))
 
@@ -415,12 +329,13 @@ class Service:
             await self.hub.run.backend.sync()
             reply = self.hub.join(hello)
             for name in reply.get("missing", ()):
-                reply.setdefault("at", {})[name] = require_memory(self.hub.bring(member, name)).place
+                reply.setdefault("at", {})[name] = _require_memory(self.hub.bring(member, name)).place
         await self._changed()
         return JSONResponse(reply)
 
     async def _admit(self, request: Request) -> Response:
-        admit, member = await self._parse(request, Admit.from_json, "admission request"), member_of(request)
+        admit = await self._parse(request, Admit.from_json, "admission request")
+        member = member_of(request)
         known = self.hub.membership.members
         reply = self.hub.admit(member, admit.slot, admit.warming is True, admit.generation)
         if member.island not in known:
@@ -452,8 +367,6 @@ class Service:
         logger.warning("island %d is evicted", island)
         await self._changed()
         return JSONResponse({})
-
-    # ---- state -----------------------------------------------------------------------------------------------------
 
     async def _state(self, request: Request) -> Response:
         return self._offer_response(self.hub.offer_state(member_of(request)))
@@ -494,7 +407,8 @@ class Service:
 
     async def _log(self, request: Request) -> Response:
         """Long-poll for the results after a state. "entries" is null if the island must download the state instead."""
-        member, poll = member_of(request), await self._parse(request, PollLog.from_json, "poll")
+        member = member_of(request)
+        poll = await self._parse(request, PollLog.from_json, "poll")
         look = partial(self.hub.results, member, str(poll.start), str(poll.end))
         found = await self._long_poll(request, look, lambda entries: entries != [])
         entries = [
@@ -504,23 +418,22 @@ class Service:
 
     async def _logged_result(self, request: Request) -> Response:
         member = member_of(request)
-        return await self._serve_paced(
-            request, member, here(self.hub.run.log.payload(request.path_params["key"]))
-        )
-
-    # ---- slots -----------------------------------------------------------------------------------------------------
+        payload = self.hub.run.log.payload(request.path_params["key"])
+        return await self._serve_paced(request, member, here(payload))
 
     async def _rounds(self, request: Request) -> Response:
         """Long-poll until the announced slots differ from those that the island knows."""
-        member, poll = member_of(request), await self._parse(request, PollRounds.from_json, "poll")
-        self.hub.membership[member]
+        member = member_of(request)
+        poll = await self._parse(request, PollRounds.from_json, "poll")
+        self.hub.membership[member]  # raises for an unknown member
         if (rounds := self.hub.rounds) is None:
             raise RequestError("malformed", "the hub announces no slots with this run's method")
         await self._long_poll(request, lambda: [each.slot for each in rounds.announced] != poll.open, bool)
         return JSONResponse(rounds.announcement())
 
     async def _header(self, request: Request) -> Response:
-        slot, header = number_of(request), await self._parse(request, Header.from_json, "slot header")
+        slot = _slot_of(request)
+        header = await self._parse(request, Header.from_json, "slot header")
         if header.slot != slot:
             raise RequestError("malformed", f"invalid slot header: it belongs to slot {header.slot}")
         reply = self.hub.announce(member_of(request), header)
@@ -529,7 +442,7 @@ class Service:
         return await self._slot_response(request, slot, reply)
 
     async def _upload(self, request: Request) -> Response:
-        where = partial(self.hub.upload, member_of(request), number_of(request), query(request, "of"))
+        where = partial(self.hub.upload, member_of(request), _slot_of(request), query(request, "of"))
         upload = await take_chunk(request, where)
         self.hub.membership.transferred(member_of(request), "upload", int(request.headers["content-length"]))
         if upload.complete and self.hub.policy.arrived():
@@ -538,19 +451,21 @@ class Service:
 
     async def _outcome(self, request: Request) -> Response:
         """Long-poll until the slot is finalized, needs data from this island, or the poll times out."""
-        member, slot = member_of(request), number_of(request)
+        member = member_of(request)
+        slot = _slot_of(request)
         if self.hub.run.backend.remote:
             await self._poll_outcome(member, slot)
-        outcome = lambda: self.hub.outcome(member, slot)
+        outcome = partial(self.hub.outcome, member, slot)
         reply = await self._long_poll(request, outcome, lambda r: r["status"] != "open" or r["missing"])
         return await self._slot_response(request, slot, reply)
 
     async def _result(self, request: Request) -> Response:
-        chunk = await serve_chunk(request, here(self.hub.payload(member_of(request), number_of(request))))
+        chunk = await serve_chunk(request, here(self.hub.payload(member_of(request), _slot_of(request))))
         return _CountedDownload(chunk, self)
 
     async def _withdraw(self, request: Request) -> Response:
-        member, slot = member_of(request), number_of(request)
+        member = member_of(request)
+        slot = _slot_of(request)
         reply = self.hub.withdraw(member, slot)
         await self._changed()
         return await self._slot_response(request, slot, reply)
@@ -571,7 +486,7 @@ class Service:
         if self.hub.run.backend.remote and reply["status"] == "open" and reply["missing"]:
             reply = await self._poll_outcome(member, slot)
             if reply["status"] == "open" and reply["missing"]:
-                reply["at"] = require_memory(self.hub.upload(member, slot)).place
+                reply["at"] = _require_memory(self.hub.upload(member, slot)).place
         if self.hub.run.backend.remote and reply["status"] == "committed" and slot in self.hub.run.payloads:
             reply["at"] = place_of(self.hub.run.payloads[slot])
         return shared_json(request, reply)
@@ -581,8 +496,10 @@ class _CountedDownload(Response):
     """A response that counts in ``Service.downloads`` while it is sent."""
 
     def __init__(self, response: Response, service: Service) -> None:
-        self._response, self._service = response, service
-        self.status_code, self.raw_headers = response.status_code, response.raw_headers
+        self._response = response
+        self._service = service
+        self.status_code = response.status_code
+        self.raw_headers = response.raw_headers
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._service.downloads += 1
@@ -604,7 +521,7 @@ def here(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def require_memory(upload: Upload) -> Upload:
+def _require_memory(upload: Upload) -> Upload:
     """Return the upload. Raises RequestError if its worker lacks the memory."""
     if isinstance(upload, RemoteUpload) and upload.refused:
         raise RequestError("refused", upload.refused)
@@ -613,12 +530,93 @@ def require_memory(upload: Upload) -> Upload:
 
 def member_of(request: Request) -> Member:
     """Parse the requesting member from the headers. Raises RequestError."""
-    island, incarnation = request.headers.get(ISLAND, ""), request.headers.get(INCARNATION, "")
+    island = request.headers.get(ISLAND, "")
+    incarnation = request.headers.get(INCARNATION, "")
     if not 0 < len(incarnation) < 200:
         raise RequestError("malformed", f"the headers {ISLAND} and {INCARNATION} are required")
     return Member(whole(island, f"the header {ISLAND}"), incarnation)
 
 
-def number_of(request: Request) -> int:
+def _slot_of(request: Request) -> int:
     """Parse the slot number from the path. Raises RequestError."""
     return whole(request.path_params["slot"], "the slot")
+
+
+def status_of(hub: Hub) -> dict[str, Any]:
+    """Return the hub's status as JSON data, with durations on its clock. It contains no tensors, settings or tokens."""
+    state = hub.run.state
+    now = hub.now()
+    workers = hub.run.backend.describe()
+    return ({"workers": workers} if workers else {}) | {
+        "epoch": hub.run.store.epoch,
+        "step": hub.handshake.step,
+        "slot": state.slot if state else None,
+        "islands": members_of(hub),
+        "open": [
+            {
+                "slot": slot.slot,
+                "fragment": slot.fragment,
+                "began_s": round(now - slot.began, 1),
+                "heard": sorted(slot.by_island()),
+                "phase": "headers" if slot.participants is None else "merge" if slot.merging else "payloads",
+            }
+            for _, slot in sorted(hub.run.open.items())
+        ]
+        + _announced(hub),
+        "last": [
+            {
+                "slot": record.slot,
+                "status": record.status,
+                "participants": list(record.participants),
+                "tokens": record.tokens,
+                "reason": record.reason,
+            }
+            | ({"empty": True} if record.empty else {})
+            | ({"delta_norms": {str(i): norm for i, norm in record.norms.items()}} if record.norms else {})
+            | ({"rejected": record.rejected} if record.rejected else {})
+            for _, record in sorted(hub.run.records.items())[-SHOWN_SLOTS:]
+        ],
+        "fragments": [
+            {"version": held.version, "digest": held.digest, "tokens": held.tokens, "lineage": held.lineage}
+            for held in (state.states if state else ())
+        ],
+    }
+
+
+def members_of(hub: Hub, relay: Inbox | None = None) -> list[dict[str, Any]]:
+    """List the islands that have joined. Gossip's heartbeats carry no step, slot or timing."""
+    now = hub.now()
+    members: list[dict[str, Any]] = [
+        {
+            "island": entry.member.island,
+            "incarnation": entry.member.incarnation.rstrip("+"),  # a process adds one whenever it rejoins
+            "phase": entry.phase.value,
+            "why": entry.why,
+            "step": entry.step,
+            "slot": entry.slot,
+            "heard_s": round(now - entry.heard, 1),
+            "idle_s": round(entry.idle_s, 1),
+        }
+        for entry in hub.membership.all()
+    ]
+    unknown = {"why": "", "step": 0, "slot": None, "heard_s": None, "idle_s": None}
+    for island, status in sorted(relay.statuses().items()) if relay else ():
+        members.append(
+            {"island": island, "incarnation": status.incarnation, "phase": status.phase, **unknown}
+        )
+    return members
+
+
+def _announced(hub: Hub) -> list[dict[str, Any]]:
+    if (rounds := hub.rounds) is None:
+        return []
+    return [
+        {
+            "slot": each.slot,
+            "fragment": hub.run.clock.fragment_of(each.slot),
+            "began_s": round(hub.now() - each.began, 1),
+            "heard": sorted(member.island for member in rounds.submissions(each.slot)),
+            "phase": "quorum" if each.quorum_at is None else "grace",
+        }
+        for each in rounds.announced
+    ]

@@ -1,6 +1,9 @@
-"""Write the script that copies what a new host needs to replace the hub's.
+"""Write the files that keep a hub running on its host: the backup script, and a systemd user unit.
 
-The copy leaves out the hub's current state. Its files change faster than they can be copied, and the islands hold it too.
+The script copies what a new host needs to replace the hub's. It leaves out the hub's current state, whose files change
+faster than they can be copied, and which the islands hold too.
+
+The unit's syntax is that of systemd.service(5) and systemd.syntax(7).
 """
 
 import getpass
@@ -20,8 +23,6 @@ from torchtitan_diloco.hub.restarts import EXIT_REPLACED
 from torchtitan_diloco.hub.spool_sites import is_pattern, spool_of, uses_rclone
 from torchtitan_diloco.standalone.mirror import RCLONE_VARIABLE
 from torchtitan_diloco.store.folder import ANY_STEP, DELETED, DISCARDED, UNFINISHED, HubPaths
-
-# JOINED host_scripts
 
 BACKUP = "diloco-backup.sh"
 OUTSIDE = "outside"
@@ -43,7 +44,7 @@ They are lost with the hub's disk, so the copy then keeps the milestones that on
 """
 SPOOL = ("up", "down", "refused", ".incoming", ".mirror.*")
 
-SCRIPT = """\
+BACKUP_SCRIPT = """\
 #!/bin/bash
 # Written by `torchtitan-diloco hub init`, which replaces it. Copies what a new host needs to replace the hub's, also while
 # the hub runs (docs/guides/hub.md#back-up-the-hub). Files from other folders go to TARGET/{outside}, under their full paths.
@@ -76,103 +77,8 @@ copy() {{
 {copies}
 """
 
-
-def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
-    """Return the script for a hub that starts in the working directory.
-
-    Args:
-        own_files: The credentials beside the tokens, and the folders of the user's site profiles.
-    """
-    here = Path.cwd()
-    state = hub_folder(run.config)
-    kept = HubPaths(_place(state)).milestones
-    spools = [Path(folder) for folder in run.config.hub.spools]
-    spools += [spool_of(entry, state) for entry in run.config.hub.mirrors]
-
-    def rules(root: Path) -> Iterator[str]:
-        for spool in spools:
-            if is_pattern(spool):
-                yield from _rules("-", root, _place(spool.parent), *(f"*/{name}" for name in SPOOL))
-            else:
-                yield from _rules("-", root, _place(spool), *SPOOL)
-        yield from _rules("-", root, _place(state), *CURRENT_STATE)
-        yield from _rules("-", root, kept, DISCARDED, f"{UNFINISHED}*", f"{DELETED}*")
-        yield f"--filter=dir-merge {PRUNABLE}"
-        yield "--filter=P *"
-
-    copies = [_command([f"--filter=- /{OUTSIDE}/", *rules(here), "./"], '"$target/"')]
-    places = dict.fromkeys(_place(path) for path in (state, *own_files, *_inputs(run)))
-    if outside := [str(path) for path in places if not path.is_relative_to(here)]:
-        options = ["--relative", "--copy-links", "--ignore-missing-args", *rules(Path("/"))]
-        copies.append(_command([*options, *outside], f'"$target/{OUTSIDE}/"'))
-    return SCRIPT.format(
-        outside=OUTSIDE,
-        folder=shlex.quote(str(here)),
-        milestones=shlex.quote(str(kept)),
-        steps=ANY_STEP,
-        prunable=PRUNABLE,
-        copies="\n".join(copies),
-    )
-
-
-def _inputs(run: Resolved) -> Iterator[Path]:
-    """Yield the files and folders that `hub init` and `hub serve` read."""
-    config = run.config
-    hub = config.hub
-    yield run.path
-    secrets = (
-        hub.cert,
-        hub.key,
-        hub.tokens,
-        hub.worker_secret,
-        config.alerts.webhook_file,
-        config.alerts.ping_file,
-    )
-    yield from (Path(name) for name in (*secrets, config.model.hf_config) if name)
-    if uses_rclone(hub):
-        with suppress(
-            OSError, subprocess.SubprocessError, IndexError
-        ):  # `hub serve` reports a missing rclone
-            shown = subprocess.run(
-                ["rclone", "config", "file"],
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                timeout=30,
-                check=True,
-            )
-            if (file := Path(os.fsdecode(shown.stdout.splitlines()[-1]))).is_absolute():
-                yield file
-
-
-def _place(path: Path) -> Path:
-    """Return the path under which rsync copies a file. In the working directory, it does not follow symbolic links."""
-    absolute = Path(os.path.abspath(path))
-    resolved = absolute.resolve()
-    is_inside = absolute.is_relative_to(Path.cwd()) or resolved.is_relative_to(Path.cwd())
-    return resolved if is_inside else absolute
-
-
-def _rules(kind: str, root: Path, folder: Path, *patterns: str) -> Iterator[str]:
-    """Yield rsync's filter rules for ``patterns`` in ``folder``, if a copy of ``root`` includes that."""
-    if not folder.is_relative_to(root):
-        return
-    prefix = "".join(f"/{part}" for part in folder.relative_to(root).parts)
-    for pattern in patterns:
-        # rsync reads a backslash as an escape only in a rule that has a wildcard.
-        has_wildcard = re.search(r"[*?[]", prefix + pattern)
-        literal = re.sub(r"[*?[\\]", r"\\\g<0>", prefix) if has_wildcard else prefix
-        yield f"--filter={kind} {literal}/{pattern}"
-
-
-def _command(words: Iterable[str], target: str) -> str:
-    return " \\\n    ".join(["copy", *map(shlex.quote, words), target])
-
-
-# JOINED unit
-# Write a systemd user unit for the hub. The syntax is that of systemd.service(5) and systemd.syntax(7).
-
 PROXIES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
-VARIABLES = (
+UNIT_VARIABLES = (
     *("PATH", "PYTHONPATH", "PYTHONUTF8", "LD_LIBRARY_PATH", "OMP_NUM_THREADS"),
     *("XDG_CONFIG_HOME", "RCLONE_CONFIG", "SSL_CERT_FILE", "SSL_CERT_DIR"),
 )
@@ -206,6 +112,100 @@ WantedBy=default.target
 """
 
 
+def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
+    """Return the script for a hub that starts in the working directory.
+
+    Args:
+        own_files: The credentials beside the tokens, and the folders of the user's site profiles.
+    """
+    here = Path.cwd()
+    state = hub_folder(run.config)
+    kept = HubPaths(_place(state)).milestones
+    spools = [Path(folder) for folder in run.config.hub.spools]
+    spools += [spool_of(entry, state) for entry in run.config.hub.mirrors]
+
+    def rules(root: Path) -> Iterator[str]:
+        for spool in spools:
+            if is_pattern(spool):
+                yield from _rules("-", root, _place(spool.parent), *(f"*/{name}" for name in SPOOL))
+            else:
+                yield from _rules("-", root, _place(spool), *SPOOL)
+        yield from _rules("-", root, _place(state), *CURRENT_STATE)
+        yield from _rules("-", root, kept, DISCARDED, f"{UNFINISHED}*", f"{DELETED}*")
+        yield f"--filter=dir-merge {PRUNABLE}"
+        yield "--filter=P *"
+
+    copies = [_copy_command([f"--filter=- /{OUTSIDE}/", *rules(here), "./"], '"$target/"')]
+    places = dict.fromkeys(_place(path) for path in (state, *own_files, *_inputs(run)))
+    if outside := [str(path) for path in places if not path.is_relative_to(here)]:
+        options = ["--relative", "--copy-links", "--ignore-missing-args", *rules(Path("/"))]
+        copies.append(_copy_command([*options, *outside], f'"$target/{OUTSIDE}/"'))
+    return BACKUP_SCRIPT.format(
+        outside=OUTSIDE,
+        folder=shlex.quote(str(here)),
+        milestones=shlex.quote(str(kept)),
+        steps=ANY_STEP,
+        prunable=PRUNABLE,
+        copies="\n".join(copies),
+    )
+
+
+def _inputs(run: Resolved) -> Iterator[Path]:
+    """Yield the files and folders that `hub init` and `hub serve` read."""
+    config = run.config
+    hub = config.hub
+    yield run.path
+    secrets = (
+        hub.cert,
+        hub.key,
+        hub.tokens,
+        hub.worker_secret,
+        config.alerts.webhook_file,
+        config.alerts.ping_file,
+    )
+    yield from (Path(name) for name in (*secrets, config.model.hf_config) if name)
+    if uses_rclone(hub):
+        # `hub serve` reports a missing rclone.
+        with suppress(OSError, subprocess.SubprocessError, IndexError):
+            shown = subprocess.run(
+                ["rclone", "config", "file"],
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                timeout=30,
+                check=True,
+            )
+            if (file := Path(os.fsdecode(shown.stdout.splitlines()[-1]))).is_absolute():
+                yield file
+
+
+def _place(path: Path) -> Path:
+    """Return the path under which rsync copies a file. In the working directory, it does not follow symbolic links."""
+    absolute = Path(os.path.abspath(path))
+    resolved = absolute.resolve()
+    is_inside = absolute.is_relative_to(Path.cwd()) or resolved.is_relative_to(Path.cwd())
+    return resolved if is_inside else absolute
+
+
+def _rules(kind: str, root: Path, folder: Path, *patterns: str) -> Iterator[str]:
+    """Yield rsync's filter rules for ``patterns`` in ``folder``, if a copy of ``root`` includes that."""
+    if not folder.is_relative_to(root):
+        return
+    prefix = "".join(f"/{part}" for part in folder.relative_to(root).parts)
+    for pattern in patterns:
+        # rsync reads a backslash as an escape only in a rule that has a wildcard.
+        has_wildcard = re.search(r"[*?[]", prefix + pattern)
+        literal = _glob_escaped(prefix) if has_wildcard else prefix
+        yield f"--filter={kind} {literal}/{pattern}"
+
+
+def _glob_escaped(path: str) -> str:
+    return re.sub(r"[*?[\\]", r"\\\g<0>", path)
+
+
+def _copy_command(words: Iterable[str], target: str) -> str:
+    return " \\\n    ".join(["copy", *map(shlex.quote, words), target])
+
+
 def unit_name(run: str) -> str:
     return f"diloco-hub-{re.sub(r'[^A-Za-z0-9_.-]+', '_', run)[:200]}.service"
 
@@ -219,7 +219,7 @@ def private_variables(uses_rclone: bool) -> list[str]:
     proxies = {*PROXIES, *map(str.upper, PROXIES)}
     return sorted(
         name
-        for name in os.environ.keys() - VARIABLES
+        for name in os.environ.keys() - UNIT_VARIABLES
         if name in proxies or (uses_rclone and RCLONE_VARIABLE.fullmatch(name))
     )
 
@@ -253,9 +253,10 @@ def unit_text(run: str, file: Path, written_paths: Iterable[str], folder: Path =
     Raises:
         UserError: A path or a variable has a character that a unit cannot hold.
     """
-    names = [*VARIABLES, *(name for path in written_paths for name in re.findall(r"\$\{?(\w+)", path))]
+    names = [*UNIT_VARIABLES, *(name for path in written_paths for name in re.findall(r"\$\{?(\w+)", path))]
     variables = [f"{name}={os.environ[name]}" for name in dict.fromkeys(names) if name in os.environ]
     arguments = ["-m", "torchtitan_diloco", "hub", "serve", str(file.absolute()), "--restart", "--unattended"]
+    private = os.path.abspath(folder / variables_name(run))
     return UNIT.format(
         description=_escaped(run).replace("\\", "/"),
         folder=_escaped(os.path.join(Path.cwd(), "")),  # a final space or backslash would be syntax
@@ -263,9 +264,7 @@ def unit_text(run: str, file: Path, written_paths: Iterable[str], folder: Path =
             [_quoted(sys.executable), *(_quoted(word).replace("$", "$$") for word in arguments)]
         ),
         environment="\n".join(f"Environment={_quoted(variable)}" for variable in variables),
-        private=_escaped(
-            re.sub(r"[*?[\\]", r"\\\g<0>", os.path.abspath(folder / variables_name(run)))
-        ),  # a glob
+        private=_escaped(_glob_escaped(private)),  # systemd reads it as a glob
         log=_escaped(os.path.abspath(LOG_FILE)),
         replaced=EXIT_REPLACED,
     )

@@ -1,8 +1,4 @@
-"""Log of each island's incarnations, in order of acceptance, because node clocks differ.
-
-An incarnation ends when the hub accepts a later one, or when it leaves through a spool, whose files may be replayed. The
-log is stored with the hub's state, so that a restarted hub still rejects replaced incarnations.
-"""
+"""The hub's small durable records of each island: its incarnations, and its last gossip turn."""
 
 import asyncio
 import json
@@ -24,14 +20,14 @@ from torchtitan_diloco.util.schema import convert
 
 logger = logging.getLogger(__name__)
 
-# JOINED write_queue
-# Small durable writes, kept in order and off the event loop.
+REMEMBERED = 1000  # incarnations per island
+SAVE_S = 5.0  # between saves of the gossip turns
 
 
 class WriteQueue:
-    """Runs writes immediately, or in a thread while ``deferred`` is set.
+    """Runs small durable writes in order: immediately, or off the event loop in a thread while ``deferred`` is set.
 
-    Whoever defers must await ``flushed`` before revealing a change. After a deferred write fails, no later one runs.
+    A caller that defers must await ``flushed`` before revealing a change. After a deferred write fails, no later one runs.
     """
 
     def __init__(self) -> None:
@@ -72,13 +68,13 @@ class WriteQueue:
         self._thread.shutdown()
 
 
-# JOINED island_records
-
-REMEMBERED = 1000  # incarnations per island
-
-
 class IncarnationLog:
-    """Incarnation log stored in ``folder``, or in memory if None. ``check`` raises if another hub owns the folder."""
+    """Log of each island's incarnations, in order of acceptance, because node clocks differ.
+
+    An incarnation ends when the hub accepts a later one, or when it leaves through a spool, whose files may be replayed.
+    The log is stored in ``folder`` with the hub's state, so that a restarted hub still rejects replaced incarnations.
+    Without a folder it stays in memory. ``check`` raises if another hub owns the folder.
+    """
 
     def __init__(
         self,
@@ -87,7 +83,9 @@ class IncarnationLog:
         writes: WriteQueue | None = None,
     ) -> None:
         """Raises OSError, or UserError where the file is damaged."""
-        self._folder, self._check, self._writes = folder, check, writes or WriteQueue()
+        self._folder = folder
+        self._check = check
+        self._writes = writes or WriteQueue()
         self._over: dict[str, dict[str, bool]] = {}  # island -> incarnation -> whether it is over
         if folder is not None and (file := HubPaths(folder).incarnations).exists():
             try:
@@ -100,7 +98,9 @@ class IncarnationLog:
     def rank(self, member: Member) -> int:
         """Order incarnations by recency: 0 if ended, 1 if current, 2 if not seen before."""
         over = self._incarnations(member).get(member.incarnation)
-        return 2 if over is None else 0 if over else 1
+        if over is None:
+            return 2
+        return 0 if over else 1
 
     def is_over(self, member: Member) -> bool:
         return self.rank(member) == 0
@@ -138,27 +138,25 @@ class IncarnationLog:
             raise unwritable(folder, error, "hub.dir") from None
 
 
-# JOINED gossip_progress
-# Store the last turn of each gossip island, so that a restarted hub still knows which one holds the latest model.
-
-SAVE_S = 5.0
-
-
-class _Stored(msgspec.Struct):
+class _StoredTurns(msgspec.Struct):
     run_id: str
     turns: dict[int, int]
 
 
 class GossipProgress:
+    """Stores the last turn of each gossip island, so that a restarted hub still knows which one holds the latest model."""
+
     def __init__(self, folder: Path, run_id: str, relay: Inbox) -> None:
         """Load the stored turns into ``relay``, unless they are another run's. Raises UserError."""
-        self._file, self._run_id, self._relay = HubPaths(folder).gossip, run_id, relay
+        self._file = HubPaths(folder).gossip
+        self._run_id = run_id
+        self._relay = relay
         self._lock = threading.Lock()
         try:
-            stored = msgspec.json.decode(self._file.read_bytes(), type=_Stored)
+            stored = msgspec.json.decode(self._file.read_bytes(), type=_StoredTurns)
             relay.turns |= stored.turns if stored.run_id == run_id else {}
         except FileNotFoundError:
-            pass
+            pass  # no turn has been stored yet
         except (OSError, ValueError) as error:
             raise UserError(
                 f"hub.dir: {self._file} cannot be read ({error}); delete it, and start the most advanced island first"
@@ -169,7 +167,7 @@ class GossipProgress:
         with self._lock:
             if (turns := dict(self._relay.turns)) != self._saved:
                 try:
-                    write_whole(self._file, [msgspec.json.encode(_Stored(self._run_id, turns))])
+                    write_whole(self._file, [msgspec.json.encode(_StoredTurns(self._run_id, turns))])
                     self._saved = turns
                 except OSError as error:
                     logger.warning("cannot write %s: %s", self._file, error.strerror)

@@ -24,14 +24,16 @@ from torchtitan_diloco.util.runtime import follow
 
 logger = logging.getLogger(__name__)
 
-# JOINED result_files
-# The encoded results of the result log, one file each, named by the key of the state they apply to.
-
 KEY = 32 * "[0-9a-f]"  # glob pattern of a state key
+STATE_BYTES = 8  # per parameter: float32 anchor and momentum
+MOST_ENTRIES = 4096
 
 
 class ResultFiles:
-    """Result files in a local folder. Methods that access it raise OSError."""
+    """The log's encoded results in a local folder, one file each, named by the key of the state they apply to.
+
+    Methods that access the folder raise OSError.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -66,12 +68,6 @@ class ResultFiles:
         return self._folder / f"{parent}.bin"
 
 
-# JOINED result_log
-
-STATE_BYTES = 8  # per parameter: float32 anchor and momentum
-MOST_ENTRIES = 4096
-
-
 @dataclass(slots=True)
 class LogEntry:
     """A slot that leads from state ``parent`` to state ``child``. ``payload`` is None once it is only on disk."""
@@ -99,7 +95,8 @@ class ResultLog:
     """
 
     def __init__(self, folder: Path | None = None, size: float = 1.0) -> None:
-        self._folder, self._size = folder, size
+        self._folder = folder
+        self._size = size
         self._files = ResultFiles(folder or Path())
         self._entries: dict[str, LogEntry] = {}  # by parent, oldest first
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="result-log")
@@ -163,7 +160,7 @@ class ResultLog:
             if (payload := entry.payload) is not None:
                 return payload
             if entry.on_disk and entry.record.nbytes:
-                with suppress(OSError, ValueError):
+                with suppress(OSError, ValueError):  # a missing or truncated file ends the entry
                     return self._files.read(parent, entry.record.nbytes)
                 self._remove(parent)
         raise RequestError("gone", "the result is no longer in the hub's log")
@@ -211,7 +208,7 @@ class ResultLog:
             self._unlink(parent)
 
     def _unlink(self, parent: str) -> None:
-        with suppress(OSError):
+        with suppress(OSError):  # a leftover file only takes space
             self._path(parent).unlink(missing_ok=True)
             self._files.remove([parent])
 
@@ -225,5 +222,5 @@ class ResultLog:
             except (OSError, ValueError, KeyError, TypeError):
                 self._unlink(parent)
         self._entries = {entry.parent: entry for entry in sorted(found, key=lambda e: e.record.slot)}
-        with suppress(OSError):
+        with suppress(OSError):  # a leftover file only takes space
             self._files.keep(self._entries)

@@ -42,82 +42,38 @@ from torchtitan_diloco.errors import OtherRelease, Resumable, UserError, unwrita
 from torchtitan_diloco.hub.remote_tensor import digest_of
 from torchtitan_diloco.hub.storage.island_records import IncarnationLog, WriteQueue
 from torchtitan_diloco.hub.storage.journal import JournalIndex, checked, with_checksum
-from torchtitan_diloco.hub.storage.tensor_files import HubMilestones, TensorFiles, fragment_of
+from torchtitan_diloco.hub.storage.tensor_files import RESIDUAL, HubMilestones, TensorFiles, fragment_of
 from torchtitan_diloco.net.hub_commands import Entry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.registry import MissingPlugin, PluginError
 from torchtitan_diloco.outer.spec import Identity
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.store import milestones
 from torchtitan_diloco.store.folder import DISCARDED, HubPaths
 from torchtitan_diloco.store.hub_state import FORMAT, NewerFormat, current_manifest
-from torchtitan_diloco.store.milestones import Milestone, list_milestones
+from torchtitan_diloco.store.milestones import Milestone, link_or_copy, list_milestones, set_aside_after
 from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.util.files import sync, write_whole
 from torchtitan_diloco.util.runtime import follow, report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
-# JOINED discarded
-# Keep the hub's stored state when a rollback replaces it.
 
-
-def keep_state(folder: Path, parts: TensorFiles, generation: int) -> None:
-    """Link the stored state into ``discarded/<generation>/``, from which another hub can be started. Raises OSError.
-
-    A worker with a disk of its own keeps its files there, in ``milestones/workers/discarded-<generation>``.
-    """
-    hub = HubPaths(folder)
-    aside = HubPaths(hub.discarded / str(generation))
-    if aside.state.exists() or not hub.state.exists():
-        return
-    aside.path.mkdir(parents=True, exist_ok=True)
-    for entry in json.loads(hub.state.read_bytes())["files"].values():
-        if (source := hub.parts / entry["file"]).exists():
-            milestones.link_or_copy(source, aside.parts / source.name)
-            sync(aside.parts)
-        else:
-            parts.pin(source.name, f"{DISCARDED}-{generation}", source.name)
-    shutil.copyfile(hub.journal, aside.journal)
-    sync(aside.journal)
-    milestones.link_or_copy(hub.state, aside.state)  # last, so that it marks a complete copy
-    for path in (aside.path, hub.discarded):
-        sync(path)
-
-
-def discard_milestones(folder: Path, rollbacks: Sequence[Rollback]) -> None:
-    """Move aside the hub's milestones that the rollbacks discard. Raises OSError.
-
-    A hub that was restored from a backup learns of earlier rollbacks only now, and keeps the milestones made since.
-    """
-    kept = HubPaths(folder).milestones
-    for rollback in rollbacks:
-        newer = [
-            each.path
-            for each in milestones.list_milestones(kept)
-            if each.outer and generation_of(each.outer) >= rollback.generation
-        ]
-        milestones.set_aside_after(kept, rollback.step, rollback.slot, spare=newer)
-
-
-# JOINED policy
-# How the hub trades memory, disk traffic and recovery time.
+class Fenced(Exception):
+    """Another hub was started on the same state; this one must stop."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskPolicy:
-    """See ``hub.save_interval_s``, ``hub.write_backlog_mb`` and ``[milestones]``."""
+    """How the hub trades memory, disk traffic and recovery time.
+
+    See ``hub.save_interval_s``, ``hub.write_backlog_mb`` and ``[milestones]``.
+    """
 
     save_interval_s: float = 0.0
     backlog_bytes: int = 4096 << 20
     milestone_interval: int = 0
     milestones_kept: int = 0
-
-
-# JOINED store
-
-RESIDUAL = "residual."
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,18 +193,6 @@ class NoStore(Store):
         pass
 
 
-class Fenced(Exception):
-    """Another hub was started on the same state; this one must stop."""
-
-
-def report_failed_write(error: BaseException) -> None:
-    """Report a write that nobody waits for. A worker that is lost, or that serves a newer hub, is no defect."""
-    if isinstance(error, Resumable | Fenced):
-        logger.warning("%s", error)
-    else:
-        report_only(error)
-
-
 class FileStore(Store):
     """A store in a folder. Tensors are saved once per ``every`` committed versions."""
 
@@ -256,7 +200,8 @@ class FileStore(Store):
         self, folder: Path, every: int = 1, parts: TensorFiles | None = None, disk: DiskPolicy | None = None
     ) -> None:
         """Open the store. ``parts`` defaults to tensor files in the same folder. Raises UserError if it is unusable."""
-        self._folder, self._every = folder, every
+        self._folder = folder
+        self._every = every
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._parts = parts or TensorFiles(HubPaths(folder).parts)
@@ -333,8 +278,6 @@ class FileStore(Store):
 
         self.writes.submit(write)
 
-    # ---- reading ---------------------------------------------------------------------------------------------------
-
     def load(self) -> StoredState | None:
         """Raises UserError naming the file that is damaged."""
         manifest = HubPaths(self._folder).state
@@ -408,8 +351,6 @@ class FileStore(Store):
         found = {"state": str(self._unsaved or ""), "milestone": self._milestones.failure}
         return {kind: why for kind, why in found.items() if why}
 
-    # ---- writing ---------------------------------------------------------------------------------------------------
-
     def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
         line = {"number": self._count, "record": record.to_stored(), "members": list(members)}
         if self._generation:
@@ -432,7 +373,8 @@ class FileStore(Store):
 
     def save(self, run: Snapshot, at_once: bool = False) -> None:
         self.writes.submit(self._check_epoch)
-        versions, self._generation = run.state.turn, run.state.generation
+        versions = run.state.turn
+        self._generation = run.state.generation
         if not at_once and self._versions >= 0 and 0 <= versions - self._versions < self._every:
             return
         if self._versions < 0 < versions:
@@ -456,7 +398,8 @@ class FileStore(Store):
                 files[name] = f"{name}-v{held.version}-{history}.safetensors"
                 if files[name] not in self._known:
                     self._unwritten[files[name]] = name, tensor
-            self._step, self._asked = run.step, self._asked + 1
+            self._step = run.step
+            self._asked = self._asked + 1
             self._is_final = run.is_final
             self._pending = {
                 "format": FORMAT,
@@ -492,17 +435,21 @@ class FileStore(Store):
         taken = 0
         while True:
             with self._condition:
-                self._writing, self._attempted = [], taken
+                self._writing = []
+                self._attempted = taken
                 self._condition.notify_all()
                 self._release()
                 self._condition.wait_for(lambda: self._pending is not None or self._closed)
                 if self._pending is None:
                     return
-                manifest, step, self._pending = self._pending, self._step, None
+                manifest = self._pending
+                self._pending = None
+                step = self._step
                 is_final = self._is_final
                 taken = self._asked
                 # Begin with the fragment that is replaced next.
-                slot, count = manifest["state"]["slot"], len(manifest["state"]["fragments"])
+                slot = manifest["state"]["slot"]
+                count = len(manifest["state"]["fragments"])
                 self._writing = sorted(self._unwritten, key=lambda file: (fragment_of(file) - slot) % count)
             try:
                 for file in self._writing:
@@ -537,7 +484,7 @@ class FileStore(Store):
         self.writes.wait()  # for the journal lines that the manifest counts
         self._check_epoch()
         if rollbacks := since(rollbacks_of(manifest["state"]), self._published_generation):
-            keep_state(self._folder, self._parts, rollbacks[-1].generation)
+            _keep_state(self._folder, self._parts, rollbacks[-1].generation)
         write_whole(HubPaths(self._folder).state, [with_checksum(manifest)])
         discard_milestones(self._folder, rollbacks)
         self._published_generation = generation_of(manifest["state"])
@@ -561,8 +508,51 @@ class FileStore(Store):
             raise self._unsaved
 
 
-# JOINED offload
-# Move tensors that only a state transfer needs from memory to temporary files.
+def _keep_state(folder: Path, parts: TensorFiles, generation: int) -> None:
+    """Link the stored state into ``discarded/<generation>/``, from which another hub can be started. Raises OSError.
+
+    This keeps the state that a rollback replaces. A worker with a disk of its own keeps its files there,
+    in ``milestones/workers/discarded-<generation>``.
+    """
+    hub = HubPaths(folder)
+    aside = HubPaths(hub.discarded / str(generation))
+    if aside.state.exists() or not hub.state.exists():
+        return
+    aside.path.mkdir(parents=True, exist_ok=True)
+    for entry in json.loads(hub.state.read_bytes())["files"].values():
+        if (source := hub.parts / entry["file"]).exists():
+            link_or_copy(source, aside.parts / source.name)
+            sync(aside.parts)
+        else:
+            parts.pin(source.name, f"{DISCARDED}-{generation}", source.name)
+    shutil.copyfile(hub.journal, aside.journal)
+    sync(aside.journal)
+    link_or_copy(hub.state, aside.state)  # last, so that it marks a complete copy
+    for path in (aside.path, hub.discarded):
+        sync(path)
+
+
+def discard_milestones(folder: Path, rollbacks: Sequence[Rollback]) -> None:
+    """Move aside the hub's milestones that the rollbacks discard. Raises OSError.
+
+    A hub that was restored from a backup learns of earlier rollbacks only now, and keeps the milestones made since.
+    """
+    kept = HubPaths(folder).milestones
+    for rollback in rollbacks:
+        newer = [
+            each.path
+            for each in list_milestones(kept)
+            if each.outer and generation_of(each.outer) >= rollback.generation
+        ]
+        set_aside_after(kept, rollback.step, rollback.slot, spare=newer)
+
+
+def report_failed_write(error: BaseException) -> None:
+    """Report a write that nobody waits for. A worker that is lost, or that serves a newer hub, is no defect."""
+    if isinstance(error, Resumable | Fenced):
+        logger.warning("%s", error)
+    else:
+        report_only(error)
 
 
 class Holder(Protocol):
@@ -570,7 +560,10 @@ class Holder(Protocol):
 
 
 class Offloader:
-    """Replaces the tensors of holders with ``offload(tensor)`` in a thread, without keeping the holders alive."""
+    """Moves tensors that only a state transfer needs from memory to temporary files.
+
+    It replaces the tensors of holders with ``offload(tensor)`` in a thread, without keeping the holders alive.
+    """
 
     def __init__(self, offload: Callable[[torch.Tensor], torch.Tensor]) -> None:
         self._offload = offload

@@ -1,4 +1,7 @@
-"""Files of tensors that the hub's manifest names: immutable, one for each version of each part, with a checksum."""
+"""The tensor files that the hub's manifest names, and the milestones, which are hard links to those of a saved state.
+
+The files are immutable, one for each version of each part, and have a checksum.
+"""
 
 import logging
 import shutil
@@ -18,7 +21,6 @@ from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.history.lineage import first_step
 from torchtitan_diloco.outer.spec import FINGERPRINT, Identity, changed, identity_in
 from torchtitan_diloco.outer.tensor_files import mapped_copy
-from torchtitan_diloco.store import milestones
 from torchtitan_diloco.store.commit_marker import hashed
 from torchtitan_diloco.store.folder import ANY_STEP, DISCARDED, MILESTONES, HubPaths, step_name
 from torchtitan_diloco.store.milestones import (
@@ -35,9 +37,9 @@ from torchtitan_diloco.util.files import DIRECT_BYTES, sync, write_whole
 
 logger = logging.getLogger(__name__)
 
-# JOINED tensor_files
-
 CHECKSUM = "xxh3_128"
+RESIDUAL = "residual."
+"""Prefix of the tensors that hold error feedback."""
 PINNED = "workers"
 """Subfolder of a worker's milestone folder."""
 
@@ -68,9 +70,8 @@ class TensorFiles:
     def write(self, file: str, name: str, tensor: torch.Tensor) -> dict[str, Any]:
         """Write a tensor durably and return its manifest entry. Raises OSError."""
         # Only a restart reads the state again, so it must not push the result log out of the page cache.
-        write_whole(
-            self._folder / file, tensor_files.write(name, tensor), direct=tensor.nbytes >= DIRECT_BYTES
-        )
+        is_direct = tensor.nbytes >= DIRECT_BYTES
+        write_whole(self._folder / file, tensor_files.write(name, tensor), direct=is_direct)
         return {"file": file, "bytes": tensor_files.length(name, tensor), CHECKSUM: checksum(tensor)}
 
     def offload(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -88,7 +89,7 @@ class TensorFiles:
     def pin(self, file: str, milestone: str, target: str) -> tuple[int, str]:
         """Keep a file for a milestone of a hub on another machine, and return its size and hash. Raises OSError."""
         path = self._pinned / milestone / target
-        milestones.link_or_copy(self._folder / file, path)
+        link_or_copy(self._folder / file, path)
         for folder in (path.parent, self._pinned):
             sync(folder)
         return hashed(path)
@@ -116,15 +117,11 @@ def fragment_of(name: str) -> int:
     return int(digits[: next((i for i, c in enumerate(digits) if not c.isdigit()), len(digits))])
 
 
-# JOINED milestones
-# The hub's milestones: hard links to the tensor files of a saved state.
-#
-# A worker with a disk of its own keeps its links there, in ``milestones/workers/<name>``, and the hub's folder has only the
-# description.
-
-
 class HubMilestones:
     """Writes and reads the milestones in the hub's folder ``root``.
+
+    A worker with a disk of its own keeps its links there, in ``milestones/workers/<name>``, and the hub's folder has only
+    the description.
 
     Attributes:
         failure: Why the milestone that is due is not saved; "" if none is outstanding.
@@ -132,8 +129,11 @@ class HubMilestones:
     """
 
     def __init__(self, root: Path, parts: TensorFiles, interval: int, keep: int) -> None:
-        self.folder, self.failure = HubPaths(root).milestones, ""
-        self._root, self._parts, self._writer = root, parts, MilestoneWriter(self.folder, interval, keep)
+        self.folder = HubPaths(root).milestones
+        self.failure = ""
+        self._root = root
+        self._parts = parts
+        self._writer = MilestoneWriter(self.folder, interval, keep)
         self._step = 0
         self.record: ModelRecord | None = None
         for newest in list_milestones(self.folder)[-1:]:
@@ -145,7 +145,9 @@ class HubMilestones:
 
     def crosses(self, step: int) -> bool:
         """Note the run's progress, and return whether it has entered another interval or gone back. Does no I/O."""
-        before, self._step, interval = self._step, step, self._writer.interval
+        interval = self._writer.interval
+        before = self._step
+        self._step = step
         return bool(interval) and (step // interval != before // interval or step < before)
 
     def offer(self, step: int, manifest: Mapping[str, Any], is_final: bool = False) -> None:
@@ -166,10 +168,9 @@ class HubMilestones:
                 self._parts.keep_pinned([Path(hub["remote"]).name for hub in hubs if hub and hub["remote"]])
 
     def _link(self, step: int, manifest: Mapping[str, Any], folder: Path) -> Content:
-        state, spec = manifest["state"], manifest["terms"]
-        entries = {
-            name: entry for name, entry in manifest["files"].items() if not name.startswith("residual.")
-        }
+        state = manifest["state"]
+        spec = manifest["terms"]
+        entries = {name: entry for name, entry in manifest["files"].items() if not name.startswith(RESIDUAL)}
         sources = {name: HubPaths(self._root).parts / entry["file"] for name, entry in entries.items()}
         remote = ""
         if not all(source.exists() for source in sources.values()):
