@@ -50,12 +50,12 @@ def _keep_new_connections_alive(event: str, details: Mapping[str, Any]) -> None:
 
 
 def _read_more(
-    stream: httpcore.NetworkStream,
-    kind: type[httpcore.NetworkStream],
-    size: int,
-    timeout: float | None = None,
+    stream: Any, kind: type[httpcore.NetworkStream], size: int, timeout: float | None = None
 ) -> bytes:
-    """Read a payload in larger pieces than httpcore's 64 KB, each of which passes through five layers of Python."""
+    """Read a payload in larger pieces than httpcore's 64 KB, each of which passes through five layers of Python.
+
+    ``stream`` is a weak proxy of a ``kind``.
+    """
     return kind.read(stream, READ, timeout)
 
 
@@ -372,7 +372,7 @@ def _normalized(url: str) -> str:
 
 def _challenge(request: httpx.Request, url: str, challenge: str, key: bytes) -> httpx.Request:
     """The client proves itself first, so that an unknown client gets nothing against which to guess a token."""
-    extensions = {
+    extensions: dict[str, Any] = {
         name: request.extensions[name] for name in ("timeout", "trace") if name in request.extensions
     }
     headers = {CHALLENGE: challenge, PROOF: client_proof(key, challenge)}
