@@ -63,7 +63,7 @@ def staged_round_trips(*, fault: str) -> str:
         exec(source.replace(old, new), vars(module))
     torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
     weights = torch.zeros(4, device="sim")
-    staging, stager = stagers.Staging(weights.device), staging.KeptCopy(pinned=True)
+    staging, stager = stagers.Staging(weights.device), stagers.KeptCopy(pinned=True)
     try:
         host = ThreadPoolExecutor(1).submit(staging.allocate, 4).result()
         with staging.pushing():
