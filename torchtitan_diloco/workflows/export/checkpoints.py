@@ -1,8 +1,8 @@
-"""Select a checkpoint or milestone to export and read its global parameters."""
+"""Select a checkpoint, a milestone or a mean of milestones to export, and read its global parameters."""
 
 import json
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
@@ -35,13 +35,18 @@ from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.store.outer_state import parts_by_tensor
 from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state, requested_rollbacks
 
-# JOINED checkpoints
-
 AT_ONCE = 1 << 24
 """Values that are read at once."""
 AVERAGED_AT_ONCE = 1 << 20
 
 LOST = "its history has lost against one with more tokens, with which the run has ended at another site"
+
+Average = int | Literal["auto"]
+
+DEFAULT_SHARE = Fraction(1, 3)
+"""The share of the run's own steps that "auto" covers. A count would not do, because older milestones are further apart."""
+WIDEST_SHARE = 0.6
+"""A window that covers more than this share of the steps gets a warning."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +57,7 @@ class Checkpoint:
         island: The island that wrote it; None for the hub, or if that is unknown.
         fallback: For a milestone, a checkpoint of the same run, if there is one.
         caveat: A warning, such as why this is known not to be the run's newest or final model.
-        earlier: If a mean of milestones is asked for, the others in it, oldest first. See ``workflows.export.checkpoints``.
+        earlier: If a mean of milestones is asked for, the others in it, oldest first. See `newest_mean`.
     """
 
     island: int | None
@@ -117,10 +122,10 @@ def newest(
     Raises:
         UserError: Nothing matches; the message lists the alternatives.
     """
-    return with_caveat(_select(run, config, island, step, hub), run, config, island)
+    return _with_caveat(_select(run, config, island, step, hub), run, config, island)
 
 
-def with_caveat(chosen: Checkpoint, run: Path, config: RunConfig, island: int | None) -> Checkpoint:
+def _with_caveat(chosen: Checkpoint, run: Path, config: RunConfig, island: int | None) -> Checkpoint:
     """Add a warning if the run has, or will have, a later model."""
     if chosen.anchors:
         island = None  # all islands hold the same model, so another may have a later state of it
@@ -156,7 +161,7 @@ def _caveat(chosen: Checkpoint, run: Path, config: RunConfig, island: int | None
 
 def _is_past(hub: Path, outer: Mapping[str, Any]) -> bool:
     """Whether a hub's folder shows commits after the state ``outer``. A backup has only the hub's reports."""
-    with suppress(OSError, ValueError, KeyError, TypeError):
+    with suppress(OSError, ValueError, KeyError, TypeError):  # without a readable state, the reports decide
         saved = json.loads(HubPaths(hub).state.read_bytes())["state"]
         if (generation_of(saved), tokens_of(saved)) > (generation_of(outer), tokens_of(outer)):
             return True
@@ -171,7 +176,7 @@ def _select(run: Path, config: RunConfig, island: int | None, step: int | None, 
         if island is not None or step is not None or hub:
             raise UserError(f"RUN: {run} is a single milestone; remove --island, --step and --hub")
         try:
-            return with_fallback(_of_milestone(None, read_milestone(run)), None)
+            return _with_fallback(_of_milestone(None, read_milestone(run)), None)
         except ValueError as error:
             raise UserError(f"RUN: the milestone {run} cannot be used: {error}") from None
     found, kept = stored_states(run, config, island, hub)
@@ -183,7 +188,7 @@ def _select(run: Path, config: RunConfig, island: int | None, step: int | None, 
     if fitting:
         return max(fitting.values(), key=Checkpoint.rank)
     if matching := [one for one in kept if step in (None, one.step)]:
-        return with_fallback(max(matching, key=Checkpoint.rank), found[0] if found else None)
+        return _with_fallback(max(matching, key=Checkpoint.rank), found[0] if found else None)
     steps = _listed(one.step for one in (kept if hub else [*found, *kept]))
     raise UserError(
         f"--step: {_whose(run, island, hub)} has no checkpoint of step {step}; available steps: {steps}"
@@ -199,9 +204,8 @@ def stored_states(
     """
     if is_milestone(run):
         place = run.resolve().parent
-        return _complete_checkpoints(place.parent, None), [
-            _of_milestone(None, one) for one in list_milestones(place)
-        ]
+        checkpoints = _complete_checkpoints(place.parent, None)
+        return checkpoints, [_of_milestone(None, one) for one in list_milestones(place)]
     if hub and island is not None:
         raise UserError("--hub cannot be combined with --island; remove one of them")
     at_hub = _hub_milestones(run, config) if island is None else []
@@ -224,9 +228,8 @@ def stored_states(
             one if _unless_lost([one], known) else replace(one, caveat=LOST) for one in own_checkpoints[:1]
         ]
         found += _unless_lost(own_checkpoints[1:], known)
-        kept += _unless_lost(
-            [_of_milestone(number, one) for one in list_milestones(place / MILESTONES)], known
-        )
+        own_milestones = [_of_milestone(number, one) for one in list_milestones(place / MILESTONES)]
+        kept += _unless_lost(own_milestones, known)
     # An island that has yet to follow a rollback still has the discarded history in place.
     states = [one.outer["outer"] for one in (*found, *kept) if one.anchors]
     rollbacks = [*requested_rollbacks(run), *(each for state in states for each in rollbacks_of(state))]
@@ -312,11 +315,95 @@ def _of_milestone(island: int | None, milestone: Milestone) -> Checkpoint:
     return Checkpoint(island, milestone.step, milestone.path, milestone.files, outer, milestone)
 
 
-def with_fallback(chosen: Checkpoint, fallback: Checkpoint | None) -> Checkpoint:
+def _with_fallback(chosen: Checkpoint, fallback: Checkpoint | None) -> Checkpoint:
     """Return a milestone that is ready to be read. Raises UserError if it lacks files."""
     assert chosen.milestone is not None
     chosen.milestone.require_files()
     return replace(chosen, fallback=fallback)
+
+
+def _listed(numbers: Iterable[int]) -> str:
+    return ", ".join(map(str, sorted(set(numbers))))
+
+
+def _outer(folder: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads(StepPaths(folder).description.read_text()))
+    except FileNotFoundError:
+        return {}
+    except ValueError as error:
+        raise UserError(
+            f"RUN: {StepPaths(folder).description} is damaged ({error}); give another --step or --island"
+        ) from error
+
+
+def newest_mean(
+    run: Path, config: RunConfig, island: int | None, step: int | None, hub: bool, count: Average
+) -> Checkpoint:
+    """Return the newest milestone, or that of ``step``, with the earlier ones to average. Raises UserError.
+
+    The mean stands in for a model with a decayed learning rate: it removes much of the noise that a constant rate leaves
+    in the weights (Izmailov et al., 2018, arXiv:1803.05407; Hägele et al., 2024, arXiv:2405.18392). ``run`` may also be a
+    milestone, which is then the last of the window.
+    """
+    history = _history(run, config, island, step, hub)
+    last = history[-1]
+    steps = [one.step for one in history]
+    began = first_step(last.outer["outer"])
+    if count == "auto":
+        count = sum(each - began >= (1 - DEFAULT_SHARE) * (last.step - began) for each in steps)
+    if count > len(history):
+        raise UserError(
+            f"--average: {last.folder.parent} has only {len(history)} milestone(s) of this history, of steps {steps}; "
+            "give a smaller number, or `auto`"
+        )
+    window = history[-count:]
+    for one in window:
+        _with_fallback(one, None)  # raises an error if files are missing
+    caveats = [_with_caveat(last, run, config, island).caveat, _average_caveat(steps[-count:], began)]
+    return replace(last, earlier=tuple(window[:-1]), caveat="; ".join(filter(None, caveats)))
+
+
+def _average_caveat(steps: Sequence[int], began: int) -> str:
+    if len(steps) == 1:
+        return f"only the milestone of step {steps[0]} is used; a mean needs more of them in the latest third of the run"
+    if steps[0] - began < (1 - WIDEST_SHARE) * (steps[-1] - began):
+        return (
+            f"the milestone of step {steps[0]} is so much older than that of step {steps[-1]} that their mean is "
+            "likely to be worse than a narrower one; give --average auto"
+        )
+    return ""
+
+
+def _history(
+    run: Path, config: RunConfig, island: int | None, step: int | None, hub: bool
+) -> list[Checkpoint]:
+    """List the last milestone of the window and its ancestors in the same folder, oldest first."""
+    named = newest(run, config, island, step, hub).folder.resolve() if is_milestone(run) else None
+    checkpoints, milestones = stored_states(run, config, island, hub)
+    if not all(one.anchors for one in milestones):
+        raise UserError(
+            f'--average: semi_sync.method = "{config.semi_sync.method}" keeps no global parameters in its milestones; '
+            "leave the option out"
+        )
+    ends = [one for one in milestones if step in (None, one.step) and named in (None, one.folder.resolve())]
+    # A site keeps the milestones of a history that has lost against another. Its latest state shows which ones those are.
+    latest = max([*checkpoints, *milestones], key=Checkpoint.rank)
+    ends = [one for one in ends if _leads_to(one, latest)]
+    if not ends:
+        found = sorted({one.step for one in milestones if _leads_to(one, latest)})
+        remedy = f"the run's history has those of steps {found}" if found else "set milestones.interval"
+        raise UserError(f"--average: {run} has no such milestone, or the run has discarded it; {remedy}")
+    histories = [
+        [one for one in milestones if one.folder.parent == end.folder.parent and _leads_to(one, end)]
+        for end in ends
+    ]
+    history = max(histories, key=lambda each: (each[-1].rank()[:2], len(each)))
+    return [*history[:-1], _with_fallback(history[-1], next(iter(checkpoints), None))]
+
+
+def _leads_to(earlier: Checkpoint, later: Checkpoint) -> bool:
+    return is_ancestor(earlier.outer["outer"], later.outer["outer"])
 
 
 @contextmanager
@@ -330,21 +417,6 @@ def reading(checkpoint: Checkpoint) -> Iterator[None]:
     except CheckpointException as error:
         raise UserError(
             f"RUN: {checkpoint.folder} cannot be read; give another --step or --island"
-        ) from error
-
-
-def _listed(numbers: Any) -> str:
-    return ", ".join(map(str, sorted(set(numbers))))
-
-
-def _outer(folder: Path) -> dict[str, Any]:
-    try:
-        return dict(json.loads(StepPaths(folder).description.read_text()))
-    except FileNotFoundError:
-        return {}
-    except ValueError as error:
-        raise UserError(
-            f"RUN: {StepPaths(folder).description} is damaged ({error}); give another --step or --island"
         ) from error
 
 
@@ -413,84 +485,3 @@ class Anchors:
                 anchors._fill(values, fragment, start + index * AVERAGED_AT_ONCE)
                 total += values
             part.copy_(total / (len(self._earlier) + 1))
-
-
-# JOINED average
-# Choose the milestones whose mean stands in for a model with a decayed learning rate.
-#
-# Averaging removes much of the noise that a constant learning rate leaves in the weights (Izmailov et al., 2018,
-# arXiv:1803.05407; Hägele et al., 2024, arXiv:2405.18392).
-
-Average = int | Literal["auto"]
-
-DEFAULT_SHARE = Fraction(1, 3)
-"""The share of the run's own steps that "auto" covers. A count would not do, because older milestones are further apart."""
-WIDEST_SHARE = 0.6
-"""A window that covers more than this share of the steps gets a warning."""
-
-
-def newest_mean(
-    run: Path, config: RunConfig, island: int | None, step: int | None, hub: bool, count: Average
-) -> Checkpoint:
-    """Return the newest milestone, or that of ``step``, with the earlier ones to average. Raises UserError.
-
-    ``run`` may also be a milestone, which is then the last of the window.
-    """
-    history = _history(run, config, island, step, hub)
-    last = history[-1]
-    steps = [one.step for one in history]
-    began = first_step(last.outer["outer"])
-    if count == "auto":
-        count = sum(each - began >= (1 - DEFAULT_SHARE) * (last.step - began) for each in steps)
-    if count > len(history):
-        raise UserError(
-            f"--average: {last.folder.parent} has only {len(history)} milestone(s) of this history, of steps {steps}; "
-            "give a smaller number, or `auto`"
-        )
-    window = history[-count:]
-    for one in window:
-        with_fallback(one, None)  # raises an error if files are missing
-    caveats = [with_caveat(last, run, config, island).caveat, _average_caveat(steps[-count:], began)]
-    return replace(last, earlier=tuple(window[:-1]), caveat="; ".join(filter(None, caveats)))
-
-
-def _average_caveat(steps: Sequence[int], began: int) -> str:
-    if len(steps) == 1:
-        return f"only the milestone of step {steps[0]} is used; a mean needs more of them in the latest third of the run"
-    if steps[0] - began < (1 - WIDEST_SHARE) * (steps[-1] - began):
-        return (
-            f"the milestone of step {steps[0]} is so much older than that of step {steps[-1]} that their mean is "
-            "likely to be worse than a narrower one; give --average auto"
-        )
-    return ""
-
-
-def _history(
-    run: Path, config: RunConfig, island: int | None, step: int | None, hub: bool
-) -> list[Checkpoint]:
-    """List the last milestone of the window and its ancestors in the same folder, oldest first."""
-    named = newest(run, config, island, step, hub).folder.resolve() if is_milestone(run) else None
-    checkpoints, milestones = stored_states(run, config, island, hub)
-    if not all(one.anchors for one in milestones):
-        raise UserError(
-            f'--average: semi_sync.method = "{config.semi_sync.method}" keeps no global parameters in its milestones; '
-            "leave the option out"
-        )
-    ends = [one for one in milestones if step in (None, one.step) and named in (None, one.folder.resolve())]
-    # A site keeps the milestones of a history that has lost against another. Its latest state shows which ones those are.
-    latest = max([*checkpoints, *milestones], key=Checkpoint.rank)
-    ends = [one for one in ends if _leads_to(one, latest)]
-    if not ends:
-        found = sorted({one.step for one in milestones if _leads_to(one, latest)})
-        remedy = f"the run's history has those of steps {found}" if found else "set milestones.interval"
-        raise UserError(f"--average: {run} has no such milestone, or the run has discarded it; {remedy}")
-    histories = [
-        [one for one in milestones if one.folder.parent == end.folder.parent and _leads_to(one, end)]
-        for end in ends
-    ]
-    history = max(histories, key=lambda each: (each[-1].rank()[:2], len(each)))
-    return [*history[:-1], with_fallback(history[-1], next(iter(checkpoints), None))]
-
-
-def _leads_to(earlier: Checkpoint, later: Checkpoint) -> bool:
-    return is_ancestor(earlier.outer["outer"], later.outer["outer"])

@@ -1,4 +1,4 @@
-"""Evaluate the global parameters of a checkpoint on held-out data."""
+"""Run the global parameters of a checkpoint: score held-out data, or continue a prompt."""
 
 import json
 import logging
@@ -33,8 +33,6 @@ from torchtitan_diloco.workflows.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.workflows.export.model import TrainedModel, trained_with_bos
 
 logger = logging.getLogger(__name__)
-
-# JOINED evaluate
 
 POSITIONS = "dataloader.positions"
 
@@ -71,9 +69,8 @@ def evaluate_mixture(
     else:
         retired = {source.path for source in data.sources if not source.weight}
         known = {path: one for path, one in settings.get(CORPORA, {}).items() if path in retired}
-        data = replace(
-            data, placement=recorded_placement(settings or {"data": asdict(config.data)}), known=known
-        )
+        placement = recorded_placement(settings or {"data": asdict(config.data)})
+        data = replace(data, placement=placement, known=known)
     parts = data.open(tokenizer, config.training.seq_len, model.spec.model.vocab_size)
     with reading(checkpoint):
         if data.share:
@@ -121,10 +118,6 @@ def _require_held_out(
         )
 
 
-# JOINED generate
-# Continue a prompt with the model and the tokenizer of training, where ``transformers`` does not have them.
-
-
 def continue_text(
     checkpoint: Checkpoint,
     trained: TrainedModel,
@@ -134,7 +127,10 @@ def continue_text(
     top_k: int,
     seed: int,
 ) -> str:
-    """Return the prompt and at most ``tokens`` more. Raises UserError."""
+    """Return the prompt and at most ``tokens`` more. Raises UserError.
+
+    This uses the model and the tokenizer of training, so it also works where ``transformers`` does not have them.
+    """
     config = trained.config
     folder = resolve(config.model.hf_assets_path)
     if own_tokenizer(config) and not trained.has_sources:
@@ -149,9 +145,8 @@ def continue_text(
             ) from error
     else:
         tokenizer = open_tokenizer(folder)
-    ids = tokenizer.encode(
-        prompt, add_bos=trained_with_bos(trained.record, config) is not False, add_eos=False
-    )
+    add_bos = trained_with_bos(trained.record, config) is not False
+    ids = tokenizer.encode(prompt, add_bos=add_bos, add_eos=False)
     with reading(checkpoint):
         scorer = Scorer(config, trained.model.global_parameters(checkpoint))
     torch.manual_seed(seed)

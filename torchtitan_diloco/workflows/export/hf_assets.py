@@ -22,48 +22,6 @@ from torchtitan_diloco.workflows.export.tokenizer import (
     write_tokenizer,
 )
 
-# JOINED special_ids
-# Choose the BOS, EOS and padding ids of an export. A config's own may belong to another tokenizer.
-
-
-def special_ids(
-    trained: CorpusTokenizer, configs: Sequence[dict[str, Any]], vocab_size: int, end_of_turn: int | None
-) -> dict[str, Any]:
-    """Return the three fields for both configs. None must be written too, or the family's default would apply.
-
-    An id in the original ``configs`` remains only if it is a special token of the tokenizer, such as a chat's end of
-    turn.
-    """
-    tokenizer = backend_of(trained)
-    named, _ = declared_tokens(trained.folder, SETTING)
-    added = [i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special]
-    candidates = [*added, *map(tokenizer.token_to_id, named.values())]
-    special = {i for i in candidates if i is not None and i < vocab_size}
-
-    def declared(name: str) -> Iterator[int]:
-        for config in configs:
-            value = config.get(f"{name}_token_id")
-            values = value if isinstance(value, list) else [value]
-            yield from (i for i in values if isinstance(i, int) and i in special)
-
-    bos = next(declared("bos"), None) if trained.bos_id is None else trained.bos_id
-    # As padding, a BOS would be masked out of a prompt that is given without an attention mask.
-    is_usable = lambda i: i in special and (i != trained.bos_id or i == trained.eos_id)
-    own_padding = [tokenizer.token_to_id(named["pad_token"])] if "pad_token" in named else []
-    # Further training with transformers would freeze the embedding of a config's padding id.
-    other_padding = [i for i in declared("pad") if i != trained.eos_id]
-    padding = next(filter(is_usable, [*own_padding, *other_padding]), None)
-    ends = [trained.eos_id] if end_of_turn is None else [trained.eos_id, end_of_turn]
-    stops = list(dict.fromkeys([*filter(is_usable, declared("eos")), *ends]))
-    return {
-        "bos_token_id": bos,
-        "eos_token_id": stops if len(stops) > 1 else stops[0],
-        "pad_token_id": padding,
-    }
-
-
-# JOINED hf_assets
-
 _LENGTH = "max_position_embeddings"
 _GENERATION = "generation_config.json"
 
@@ -111,7 +69,7 @@ def write_assets(
     generation = _generation_settings(source) if trained else {}
     declared = [generation, fields, _optional(source / hf_config.FILE)]
     end_of_turn = _end_of_turn(source) if trained and chat else None
-    ids = special_ids(trained, declared, shape.vocab_size, end_of_turn) if trained else {}
+    ids = _special_ids(trained, declared, shape.vocab_size, end_of_turn) if trained else {}
     if fields:
         precisions = [name for name in ("dtype", "torch_dtype") if name in fields] or ["torch_dtype"]
         fields = fields | ids | dict.fromkeys(precisions, dtype)
@@ -173,6 +131,42 @@ def _as_trained(fields: dict[str, Any], length: int, from_scratch: bool, can_che
     if named:
         return changed if hf_check.encodes_positions_alike(fields, changed) else fields
     return fields if fields.get("rope_scaling") or fields.get("rope_parameters") else changed
+
+
+def _special_ids(
+    trained: CorpusTokenizer, configs: Sequence[dict[str, Any]], vocab_size: int, end_of_turn: int | None
+) -> dict[str, Any]:
+    """Return the BOS, EOS and padding ids for both configs. None must be written too, or the family's default would apply.
+
+    The ids in the original ``configs`` may belong to another tokenizer. One remains only if it is a special token of
+    this tokenizer, such as a chat's end of turn.
+    """
+    tokenizer = backend_of(trained)
+    named, _ = declared_tokens(trained.folder, SETTING)
+    added = [i for i, token in tokenizer.get_added_tokens_decoder().items() if token.special]
+    candidates = [*added, *map(tokenizer.token_to_id, named.values())]
+    special = {i for i in candidates if i is not None and i < vocab_size}
+
+    def declared(name: str) -> Iterator[int]:
+        for config in configs:
+            value = config.get(f"{name}_token_id")
+            values = value if isinstance(value, list) else [value]
+            yield from (i for i in values if isinstance(i, int) and i in special)
+
+    bos = next(declared("bos"), None) if trained.bos_id is None else trained.bos_id
+    # As padding, a BOS would be masked out of a prompt that is given without an attention mask.
+    is_usable = lambda i: i in special and (i != trained.bos_id or i == trained.eos_id)
+    own_padding = [tokenizer.token_to_id(named["pad_token"])] if "pad_token" in named else []
+    # Further training with transformers would freeze the embedding of a config's padding id.
+    other_padding = [i for i in declared("pad") if i != trained.eos_id]
+    padding = next(filter(is_usable, [*own_padding, *other_padding]), None)
+    ends = [trained.eos_id] if end_of_turn is None else [trained.eos_id, end_of_turn]
+    stops = list(dict.fromkeys([*filter(is_usable, declared("eos")), *ends]))
+    return {
+        "bos_token_id": bos,
+        "eos_token_id": stops if len(stops) > 1 else stops[0],
+        "pad_token_id": padding,
+    }
 
 
 def _copy_tokenizer(source: Path, folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""Build TorchTitan's state dict from the model, one block at a time."""
+"""Rebuild the model of a checkpoint, and fill TorchTitan's state dict one block at a time."""
 
 import re
 from collections.abc import Iterator
@@ -48,10 +48,11 @@ from torchtitan_diloco.util.versions import V04
 from torchtitan_diloco.workflows.export.checkpoints import Anchors, Checkpoint
 from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers, write_assets
 
-# JOINED model
-
 Part = dict[str, torch.Tensor]
 """Some entries of a state dict."""
+
+_INITIALIZER = re.compile(r"_?init_\w+|reset_parameters")
+"""Methods of a module that affect only its initial weights."""
 
 
 class BlankModel:
@@ -202,16 +203,9 @@ def _own_tensors(prefix: str, module: nn.Module) -> Iterator[tuple[str, nn.Modul
         yield prefix, block
 
 
-# JOINED trained
-# Take the model and the tokenizer of ``export`` and ``eval`` from the checkpoint's record, not from today's files.
-
-_INITIALIZER = re.compile(r"_?init_\w+|reset_parameters")
-"""Methods of a module that affect only its initial weights."""
-
-
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """The model in a checkpoint.
+    """The model and the tokenizer of a checkpoint. They come from its record, not from today's files.
 
     Attributes:
         record: None for earlier releases, whose model comes from the given configuration.
@@ -228,7 +222,8 @@ class TrainedModel:
     @classmethod
     def of(cls, checkpoint: Checkpoint, given: RunConfig) -> "TrainedModel":
         """Build the model. Raises UserError if that differs from the trained one, as after a change of its code."""
-        record, hub = checkpoint.record(), checkpoint.milestone and checkpoint.milestone.hub
+        record = checkpoint.record()
+        hub = checkpoint.milestone and checkpoint.milestone.hub
         identity = record.identity if record else identity_in(hub["spec"]["settings"]) if hub else {}
         config = trained_config(record, checkpoint.folder, given) if record else given
         model = BlankModel(config)
@@ -341,7 +336,7 @@ class TrainedModel:
         if not (self.record and self.record.settings) or given.model == self.config.model:
             return []
         now = tokenizer_of(given)
-        with suppress(UserError):
+        with suppress(UserError):  # the given model is not used, so it need not be valid
             now |= architecture(BlankModel(given).spec)
         if not (names := changed(self.identity, now)):
             return []

@@ -1,4 +1,7 @@
-"""Export a run's global parameters in TorchTitan or Hugging Face format."""
+"""Export a run's global parameters in TorchTitan or Hugging Face format.
+
+The state dict is written in parts, so that never more than a shard and a part are in memory.
+"""
 
 import json
 import os
@@ -8,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Literal
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -27,16 +30,117 @@ from torchtitan_diloco.store.model_record import AVERAGED, EXPORTED_BY
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.util.files import appearing_folder, files_below
 from torchtitan_diloco.workflows.export.checkpoints import Checkpoint, reading
-from torchtitan_diloco.workflows.export.model import Part
+from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers
+from torchtitan_diloco.workflows.export.model import Part, TrainedModel
 
-if TYPE_CHECKING:
-    from torchtitan_diloco.workflows.export.model import TrainedModel
-
-# JOINED formats
-# Writes a state dict that comes in parts, so that never more than a shard and a part are in memory.
+Format = Literal["dcp", "hf", "safetensors"]
+Dtype = Literal["float32", "bfloat16"]
 
 SHARD_BYTES = 1 << 30
 """Shard size. A shard is held in memory while it is written, twice for safetensors."""
+
+
+@dataclass(slots=True)
+class Exported:
+    """An export's size in bytes, whether ``transformers`` can load it, and notes for the user.
+
+    ``warnings`` says where a prompt may get other token ids than in training.
+    """
+
+    bytes: int
+    for_transformers: bool = False
+    notes: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    format: Format | None = None
+
+
+def export(
+    checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format | None, dtype: Dtype
+) -> Exported:
+    """Write the global parameters in ``checkpoint`` atomically to the new folder ``to``.
+
+    The model and the tokenizer are those of the checkpoint's record. Without one, they come from ``config``.
+    Without a ``form``, the format is "hf" if ``transformers`` loads that as the trained model, and otherwise "safetensors".
+
+    Raises:
+        UserError: The checkpoint is damaged or does not match ``config``, or the write fails.
+    """
+    cpu.install()
+    trained = TrainedModel.of(checkpoint, config)
+    notes = trained.notes(config)
+    try:
+        done = write(checkpoint, trained, to, form or "hf", dtype)
+    except NotForTransformers as error:
+        if form:
+            raise
+        notes.append(f"the format is safetensors, because {error.reason}")
+        done = write(checkpoint, trained, to, "safetensors", dtype)
+    done.notes[:0] = notes
+    return done
+
+
+def write(checkpoint: Checkpoint, trained: TrainedModel, to: Path, form: Format, dtype: Dtype) -> Exported:
+    """Like `export`, for a given format. Raises NotForTransformers before it reads any weights."""
+    done = Exported(0, format=form)
+    try:
+        with appearing_folder(to, clean=False) as folder, reading(checkpoint):
+            if form == "hf":
+                done.notes += trained.describe(folder, dtype)
+                done.warnings += _encoding_warnings(trained)
+                done.for_transformers = (folder / "config.json").is_file()
+            _write_weights(checkpoint, trained, folder, form, getattr(torch, dtype))
+            if checkpoint.earlier:
+                (folder / AVERAGED).write_text(json.dumps({"steps": checkpoint.averaged_steps}) + "\n")
+            done.bytes = sum(file.stat().st_size for file in files_below(folder))
+    except OSError as error:
+        raise unwritable(to, error, "--output") from None
+    except Exception as error:
+        if (failed := _failed_write(error)) is None:
+            raise
+        raise unwritable(to, failed, "--output") from None
+    return done
+
+
+def _write_weights(
+    checkpoint: Checkpoint, trained: TrainedModel, folder: Path, form: Format, dtype: torch.dtype
+) -> None:
+    model = trained.model
+    # Rounding a buffer such as the routing bias would choose other experts.
+    parts = cast(model.global_parameters(checkpoint), dtype, model.buffers())
+    if form != "dcp":
+        write_safetensors(folder, map(model.adapter().to_hf if form == "hf" else model.stored, parts))
+        return
+    kept = model.stored(model.buffers())
+    write_dcp(folder, map(model.stored, parts), model.stored(model.blank), dtype, kept=kept)
+    if trained.record is not None:
+        trained.record.write(folder)
+
+
+def _encoding_warnings(trained: TrainedModel) -> Iterator[str]:
+    """Say where a checkpoint of an earlier release leaves the ids of a prompt in doubt."""
+    config = trained.config
+    is_unrecorded_chat = not trained.identity and not config.data.sources and chat_file(config.training)
+    if trained.identity.get("training.chat_encoding") == EARLIER or is_unrecorded_chat:
+        yield (
+            "this model was trained on conversations as releases before 0.4.0 encode them: after a BOS token, and "
+            "without the chat template's special tokens. apply_chat_template may give other token ids than the model "
+            "was trained on"
+        )
+    with suppress(UserError):  # the export's notes report a missing tokenizer
+        if trained.adds_bos() is None and vocabulary_of(config.model.hf_assets_path).bos_id is not None:
+            yield (
+                "this checkpoint does not record whether its documents began with BOS, and its corpora are not here. "
+                "The exported tokenizer may start a prompt differently than training did"
+            )
+
+
+def _failed_write(error: Exception) -> OSError | None:
+    """Recover a failed write from the errors of safetensors, tokenizers and DCP, none of which raises OSError."""
+    if found := re.search(r"\(os error (\d+)\)|Os \{ code: (\d+)", str(error)):
+        number = int(found[1] or found[2])
+        return OSError(number, os.strerror(number))
+    cause = refused_by_disk(error)
+    return cause if cause and cause.errno in FULL else None
 
 
 def cast(parts: Iterable[Part], dtype: torch.dtype, kept: Collection[str] = ()) -> Iterator[Part]:
@@ -82,7 +186,8 @@ class _Shards(dcp.FileSystemWriter):
     def __init__(self, folder: Path, sizes: Mapping[str, int], shard_bytes: int) -> None:
         # Disable copy-ahead, which reorders tensors when a GPU is present.
         super().__init__(folder, per_thread_copy_ahead=0)
-        self._sizes, self._shard_bytes = sizes, shard_bytes
+        self._sizes = sizes
+        self._shard_bytes = shard_bytes
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
         shards: list[list[WriteItem]] = [[]]
@@ -108,9 +213,10 @@ class _LazyPlanner(DefaultSavePlanner):
 
     def __init__(self, parts: Iterator[Part]) -> None:
         super().__init__()
-        self._parts, self._part = parts, Part()
+        self._parts = parts
+        self._part = Part()
 
-    def lookup_object(self, index: MetadataIndex) -> Any:
+    def lookup_object(self, index: MetadataIndex) -> torch.Tensor:
         while index.fqn not in self._part:
             self._part = next(self._parts)
         return self._part[index.fqn]
@@ -129,115 +235,3 @@ def write_dcp(
     (whole,) = cast([dict(blank)], dtype, kept)
     writer = _Shards(folder, {name: tensor.nbytes for name, tensor in whole.items()}, shard_bytes)
     dcp.save(whole, storage_writer=writer, planner=_LazyPlanner(iter(parts)), no_dist=True)
-
-
-# JOINED weights
-
-Format = Literal["dcp", "hf", "safetensors"]
-Dtype = Literal["float32", "bfloat16"]
-
-
-@dataclass(slots=True)
-class Exported:
-    """An export's size in bytes, whether ``transformers`` can load it, and notes for the user.
-
-    ``warnings`` says where a prompt may get other token ids than in training.
-    """
-
-    bytes: int
-    for_transformers: bool = False
-    notes: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    format: Format | None = None
-
-
-def export(
-    checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format | None, dtype: Dtype
-) -> Exported:
-    """Write the global parameters in ``checkpoint`` atomically to the new folder ``to``.
-
-    The model and the tokenizer are those of the checkpoint's record. Without one, they come from ``config``.
-    Without a ``form``, the format is "hf" if ``transformers`` loads that as the trained model, and otherwise "safetensors".
-
-    Raises:
-        UserError: The checkpoint is damaged or does not match ``config``, or the write fails.
-    """
-    cpu.install()
-    from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers
-    from torchtitan_diloco.workflows.export.model import TrainedModel
-
-    trained = TrainedModel.of(checkpoint, config)
-    notes = trained.notes(config)
-    try:
-        done = write(checkpoint, trained, to, form or "hf", dtype)
-    except NotForTransformers as error:
-        if form:
-            raise
-        notes.append(f"the format is safetensors, because {error.reason}")
-        done = write(checkpoint, trained, to, "safetensors", dtype)
-    done.notes[:0] = notes
-    return done
-
-
-def write(checkpoint: Checkpoint, trained: "TrainedModel", to: Path, form: Format, dtype: Dtype) -> Exported:
-    """Like `export`, for a given format. Raises NotForTransformers before it reads any weights."""
-    done = Exported(0, format=form)
-    try:
-        with appearing_folder(to, clean=False) as folder, reading(checkpoint):
-            if form == "hf":
-                done.notes += trained.describe(folder, dtype)
-                done.warnings += _encoding_warnings(trained)
-                done.for_transformers = (folder / "config.json").is_file()
-            _write_weights(checkpoint, trained, folder, form, getattr(torch, dtype))
-            if checkpoint.earlier:
-                (folder / AVERAGED).write_text(json.dumps({"steps": checkpoint.averaged_steps}) + "\n")
-            done.bytes = sum(file.stat().st_size for file in files_below(folder))
-    except OSError as error:
-        raise unwritable(to, error, "--output") from None
-    except Exception as error:
-        if (failed := _failed_write(error)) is None:
-            raise
-        raise unwritable(to, failed, "--output") from None
-    return done
-
-
-def _write_weights(
-    checkpoint: Checkpoint, trained: "TrainedModel", folder: Path, form: Format, dtype: torch.dtype
-) -> None:
-    model = trained.model
-    # Rounding a buffer such as the routing bias would choose other experts.
-    parts = cast(model.global_parameters(checkpoint), dtype, model.buffers())
-    if form != "dcp":
-        write_safetensors(folder, map(model.adapter().to_hf if form == "hf" else model.stored, parts))
-        return
-    kept = model.stored(model.buffers())
-    write_dcp(folder, map(model.stored, parts), model.stored(model.blank), dtype, kept=kept)
-    if trained.record is not None:
-        trained.record.write(folder)
-
-
-def _encoding_warnings(trained: "TrainedModel") -> Iterator[str]:
-    """Say where a checkpoint of an earlier release leaves the ids of a prompt in doubt."""
-    config = trained.config
-    is_unrecorded_chat = not trained.identity and not config.data.sources and chat_file(config.training)
-    if trained.identity.get("training.chat_encoding") == EARLIER or is_unrecorded_chat:
-        yield (
-            "this model was trained on conversations as releases before 0.4.0 encode them: after a BOS token, and "
-            "without the chat template's special tokens. apply_chat_template may give other token ids than the model "
-            "was trained on"
-        )
-    with suppress(UserError):
-        if trained.adds_bos() is None and vocabulary_of(config.model.hf_assets_path).bos_id is not None:
-            yield (
-                "this checkpoint does not record whether its documents began with BOS, and its corpora are not here. "
-                "The exported tokenizer may start a prompt differently than training did"
-            )
-
-
-def _failed_write(error: Exception) -> OSError | None:
-    """Recover a failed write from the errors of safetensors, tokenizers and DCP, none of which raises OSError."""
-    if found := re.search(r"\(os error (\d+)\)|Os \{ code: (\d+)", str(error)):
-        number = int(found[1] or found[2])
-        return OSError(number, os.strerror(number))
-    cause = refused_by_disk(error)
-    return cause if cause and cause.errno in FULL else None

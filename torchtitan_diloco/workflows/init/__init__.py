@@ -44,7 +44,7 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
 
     sample = text.read_sample(draft, inputs.text, inputs.text_key, inputs.format)
     weights = None if inputs.model is None else model.use_pretrained(draft, inputs.model)
-    with text.chosen(draft, sample, inputs.tokenizer, weights) as folder:
+    with text.chosen_tokenizer(draft, sample, inputs.tokenizer, weights) as folder:
         tokens = text.count_tokens(draft, sample, folder)
         text.fit_length(draft, tokens, is_pretrained=weights is not None)
         text.add_source(draft, sample, folder)

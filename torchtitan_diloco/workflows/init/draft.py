@@ -1,4 +1,4 @@
-"""A run's file while it is being built."""
+"""The user's inputs to `init`, and a run's file while it is being built from them."""
 
 import re
 import tomllib
@@ -16,10 +16,32 @@ from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.tokens import create_token
 
-# JOINED draft
+OF_CLUSTERS = ("wan", "nodes", "accounts", "host", "tokens", "step_s", "hf_config", "shares", "queued")
+"""The inputs that need ``sites``."""
 
 _COMMENT = re.compile(r'\s# ([^"]*)$')
 _OTHER_OUTPUT = "choose another file with --output"
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Inputs:
+    """What the user gives to `init`, whose options describe the fields."""
+
+    text: str | None = None
+    text_key: str = "text"
+    format: InputFormat | None = None
+    tokenizer: str | None = None
+    model: str | None = None
+    hf_config: str | None = None
+    sites: Sequence[str] = ()
+    wan: Sequence[str] = ()
+    nodes: Sequence[int] = ()
+    accounts: Sequence[str] = ()
+    host: str | None = None
+    tokens: str | None = None
+    step_s: Sequence[float] = ()
+    shares: bool = False
+    queued: Sequence[float] = ()
 
 
 class Draft:
@@ -143,31 +165,3 @@ def _dotted_lines(table: dict[str, Any], prefix: str = "") -> Iterator[str]:
 
 def already_exists(path: Path, remedy: str = _OTHER_OUTPUT) -> UserError:
     return UserError(f"{path} already exists; {remedy}")
-
-
-# JOINED inputs
-# What the user gives to `init`.
-
-OF_CLUSTERS = ("wan", "nodes", "accounts", "host", "tokens", "step_s", "hf_config", "shares", "queued")
-"""The inputs that need ``sites``."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Inputs:
-    """The options of `init` describe the fields."""
-
-    text: str | None = None
-    text_key: str = "text"
-    format: InputFormat | None = None
-    tokenizer: str | None = None
-    model: str | None = None
-    hf_config: str | None = None
-    sites: Sequence[str] = ()
-    wan: Sequence[str] = ()
-    nodes: Sequence[int] = ()
-    accounts: Sequence[str] = ()
-    host: str | None = None
-    tokens: str | None = None
-    step_s: Sequence[float] = ()
-    shares: bool = False
-    queued: Sequence[float] = ()

@@ -1,4 +1,4 @@
-"""Let a draft continue a pretrained Hugging Face model."""
+"""Let a draft continue a pretrained Hugging Face model, and fit that model to the memory of this machine."""
 
 import math
 import os
@@ -32,10 +32,10 @@ from torchtitan_diloco.workflows.plan.model_size import parameter_count
 from torchtitan_diloco.workflows.plan.resources import gpu_memory, hub_memory, node_memory, tensor_memory
 from torchtitan_diloco.workflows.run.command import visible_gpus
 
-# JOINED model
-
 LR_TIMES_WIDTH = 0.03
 """A cautious rule of thumb for tiny batches: 5e-5 at a width of 576, and 7e-6 at 4096."""
+
+PARAMETERS_PER_FRAGMENT = 2e7
 
 
 def use_pretrained(draft: Draft, given: str) -> str:
@@ -49,7 +49,7 @@ def use_pretrained(draft: Draft, given: str) -> str:
     draft.put("model.hf_config", as_written(folder), "the shape")
     draft.put("checkpoint.enable", True)
     draft.put("checkpoint.keep_latest_k", 2)
-    load_weights(draft, folder, shape.dim)
+    _load_weights(draft, folder, shape.dim)
     draft.put("training.seq_len", min(draft.get("training.seq_len"), shape.max_seq_len))
     draft.remarks.append(
         f"Model: {given} with all {shape.n_layers} layers, at a learning rate of {draft.get('optimizer.lr'):g}."
@@ -102,24 +102,13 @@ def _built_tensors(settings: dict[str, Any]) -> Shapes:
     return saved_tensors(blank_model(config))
 
 
-def load_weights(draft: Draft, folder: str, width: int) -> None:
+def _load_weights(draft: Draft, folder: str, width: int) -> None:
     """Start from the weights in a folder, at a learning rate that suits their hidden size."""
     draft.put("checkpoint.initial_load_path", as_written(folder), "the weights")
     draft.put("checkpoint.initial_load_in_hf", True)
     draft.put(
         "optimizer.lr", float(f"{LR_TIMES_WIDTH / width:.0e}"), "low, to keep what the model has learned"
     )
-
-
-# JOINED memory
-# Lower the memory that a draft's islands need, and compare it with that of this machine.
-
-PARAMETERS_PER_FRAGMENT = 2e7
-
-
-def _load(draft: Draft) -> RunConfig:
-    with TemporaryDirectory() as folder:
-        return draft.load(Path(folder, "draft.toml")).config
 
 
 def choose_fragments(draft: Draft) -> None:
@@ -152,3 +141,8 @@ def remark_on_memory(draft: Draft) -> None:
             f"warning: the {islands} islands need about {size(needed)} of memory, but this machine has {size(total)}; "
             "choose a smaller --model, try its first layers with model.n_layers, or train on clusters with --sites"
         )
+
+
+def _load(draft: Draft) -> RunConfig:
+    with TemporaryDirectory() as folder:
+        return draft.load(Path(folder, "draft.toml")).config

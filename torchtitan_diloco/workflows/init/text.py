@@ -1,4 +1,4 @@
-"""Read the user's text, and make it the source of a draft."""
+"""Fit a draft to the user's text: its source, its tokenizer, and the length and validation of the run."""
 
 import hashlib
 import json
@@ -29,8 +29,6 @@ from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.init.draft import Draft
 
-# JOINED text
-
 READ_CHARACTERS = 64_000_000
 """More than any recipe trains on. The rest of a longer text is first read by the run."""
 SAMPLE_CHARACTERS = 4_000_000
@@ -38,6 +36,27 @@ ENCODED_SHARE = 0.02
 """A larger share of base64 gets a warning."""
 _PIECE = 1 << 14
 _LONG_WORD = re.compile(r"[A-Za-z0-9+/]{500,}")
+
+TOKENIZER_ENTRIES = 2048
+"""The size of a trained tokenizer, which is the vocabulary of the small recipes' model."""
+LEAST_FREQUENCY = 5
+"""A model cannot learn a token that occurs less often."""
+EOS = "<|end_of_text|>"
+POOR_BYTES_PER_TOKEN = 1.5
+"""Below this, a tokenizer spells out most of a text byte by byte."""
+
+EPOCHS = 3
+PRETRAINED_EPOCHS = 1
+"""A pretrained model begins to memorize a text in the second epoch."""
+PRETRAINED_STEPS = 40
+"""Keeps a first run of a small pretrained model to some minutes on a CPU."""
+SCORED = 64
+PRETRAINED_SCORED = 16
+"""Sequences of one validation."""
+FEWEST_SEQUENCES = 48
+SHORTEST_SEQUENCE = 16
+"""A short text gets shorter sequences, so that there are some to hold out and enough steps to learn."""
+HELD_OUT_RANGE = (0.005, 0.1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +90,8 @@ def read_sample(draft: Draft, text: str, text_key: str, form: InputFormat | None
     pieces = list(_pieces(files, text_key, form))
     if not pieces:
         raise UserError(f"--text: {text} holds no text; give another file or folder")
-    kinds = ", ".join(
-        f"{count:,} {kind}" for kind, count in Counter(file.suffix or "other" for file in files).most_common()
-    )
+    suffixes = Counter(file.suffix or "other" for file in files)
+    kinds = ", ".join(f"{count:,} {kind}" for kind, count in suffixes.most_common())
     draft.remarks.append(f"Files: {kinds}." + " Each is one document." * (form == "file"))
     if skipped:
         draft.remarks.append(skipped_note(skipped))
@@ -97,9 +115,8 @@ def read_sample(draft: Draft, text: str, text_key: str, form: InputFormat | None
 def add_source(draft: Draft, sample: TextSample, tokenizer: Path) -> None:
     """Replace the recipe's sources. Call once the sequence length is final."""
     source = sample.source
-    name = re.sub(r"[^\w-]", "_", draft.output.stem) + auto_ending(
-        source, tokenizer, draft.get("training.seq_len")
-    )
+    stem = re.sub(r"[^\w-]", "_", draft.output.stem)
+    name = stem + auto_ending(source, tokenizer, draft.get("training.seq_len"))
     table = {
         "path": f"{draft.get('job.dump_folder')}/data/{name}",
         "prepare_from": as_written(source.prepare_from),
@@ -142,26 +159,16 @@ def _pieces(files: list[Path], text_key: str, form: InputFormat) -> Iterator[str
                     return
 
 
-# JOINED tokenizer
-# Choose or train the tokenizer of a draft, and count the text's tokens.
-
-ENTRIES = 2048
-"""The vocabulary of the small recipes' model."""
-LEAST_FREQUENCY = 5
-"""A model cannot learn a token that occurs less often."""
-EOS = "<|end_of_text|>"
-POOR_BYTES_PER_TOKEN = 1.5
-"""Below this, a tokenizer spells out most of a text byte by byte."""
-
-
 @contextmanager
-def chosen(draft: Draft, sample: TextSample, given: str | None, weights: str | None) -> Iterator[Path]:
+def chosen_tokenizer(
+    draft: Draft, sample: TextSample, given: str | None, weights: str | None
+) -> Iterator[Path]:
     """Select the ``given`` tokenizer, that beside the ``weights``, or a new one. Yield a folder with its files."""
     if name := given or weights:
-        yield use_existing(draft, os.path.expanduser(name), weights)
+        yield use_tokenizer(draft, os.path.expanduser(name), weights)
         return
     files = {
-        "tokenizer.json": _train(sample).to_str(),
+        "tokenizer.json": _train_tokenizer(sample).to_str(),
         "tokenizer_config.json": json.dumps({"eos_token": EOS}),
     }
     # With the digest in its name, a new tokenizer never replaces that of an earlier run.
@@ -193,7 +200,7 @@ def count_tokens(draft: Draft, sample: TextSample, folder: Path) -> int:
     return tokens
 
 
-def use_existing(draft: Draft, name: str, weights: str | None) -> Path:
+def use_tokenizer(draft: Draft, name: str, weights: str | None) -> Path:
     """Set the tokenizer with this path or Hub name, and return its folder. Raises UserError."""
     located = locate_tokenizer(name, "--tokenizer")
     folder = resolve(located)
@@ -216,13 +223,13 @@ def use_existing(draft: Draft, name: str, weights: str | None) -> Path:
     return folder
 
 
-def _train(sample: TextSample) -> Tokenizer:
+def _train_tokenizer(sample: TextSample) -> Tokenizer:
     """Train a byte-level BPE, which can encode any text."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
     trainer = trainers.BpeTrainer(
-        vocab_size=ENTRIES,
+        vocab_size=TOKENIZER_ENTRIES,
         min_frequency=LEAST_FREQUENCY,
         special_tokens=[EOS],
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
@@ -230,23 +237,6 @@ def _train(sample: TextSample) -> Tokenizer:
     )
     tokenizer.train_from_iterator(sample.pieces, trainer)
     return tokenizer
-
-
-# JOINED length
-# Fit the length and the validation of a draft to the tokens of its text.
-
-EPOCHS = 3
-PRETRAINED_EPOCHS = 1
-"""A pretrained model begins to memorize a text in the second epoch."""
-PRETRAINED_STEPS = 40
-"""Keeps a first run of a small pretrained model to some minutes on a CPU."""
-SCORED = 64
-PRETRAINED_SCORED = 16
-"""Sequences of one validation."""
-FEWEST_SEQUENCES = 48
-SHORTEST_SEQUENCE = 16
-"""A short text gets shorter sequences, so that there are some to hold out and enough steps to learn."""
-HELD_OUT_RANGE = (0.005, 0.1)
 
 
 def fit_length(draft: Draft, tokens: int, *, is_pretrained: bool) -> None:

@@ -1,4 +1,4 @@
-"""The length of a run, which follows from the islands' speeds if it has a token budget."""
+"""The length of a run, which follows from its throughput if it has a token budget, and the least length of its jobs."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,13 +12,15 @@ from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import Island, Scenario, build_scenario
 from torchtitan_diloco.workflows.plan.timing import Timing, load_s, rejoin_s, saves
 
-# JOINED throughput
-# The tokens that reach the model: those that islands train, less those that results overwrite.
+START_UP_S = 300.0
+"""Assumed time of the prolog, preflight, the imports and compiling."""
+LEAST_INTERVALS = 2
+"""A job joins in the middle of a sync interval, so only the second one is merged for certain."""
 
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """The rate at which all islands together add to the model.
+    """The rate at which tokens reach the model: those that all islands train, less those that results overwrite.
 
     Attributes:
         merged_share: The merged tokens over those that the islands could train if they never waited.
@@ -51,9 +53,6 @@ def overwritten_share(island: Island, timing: Timing) -> float:
     return sync.overlap / island.sync_every
 
 
-# JOINED length
-
-
 def intervals(scenario: Scenario, timing: Timing, island: Island) -> float:
     """Return the number of sync intervals until an island finishes. It differs only for islands that train alone."""
     config = scenario.config
@@ -81,24 +80,16 @@ def clock_warnings(scenario: Scenario) -> Iterator[str]:
 def estimated_clock_warnings(config: RunConfig, file: Path | None) -> list[str]:
     """Return ``clock_warnings`` from the step times that `plan` assumes; none if a site's speed is unknown."""
     if config.semi_sync.follows_fastest and config.training.tokens is None and config.islands:
-        with suppress(UserError):
+        with suppress(UserError):  # a site's profile or speed is unknown
             return list(clock_warnings(build_scenario(config, [parse_link("1Gbit")], near=file)))
     return []
-
-
-# JOINED shortest_job
-# The shortest job that is worth its start, which Slurm gets as ``--time-min``.
-
-START_UP_S = 300.0
-"""Assumed time of the prolog, preflight, the imports and compiling."""
-LEAST_INTERVALS = 2
-"""A job joins in the middle of a sync interval, so only the second one is merged for certain."""
 
 
 def shortest_job_s(scenario: Scenario, island: Island, timing: Timing) -> float:
     """Return the walltime of a job that trains for half of its time, and for at least two sync intervals.
 
-    The rest goes to the start-up, loading the checkpoint, the rejoin, and the margin for saving.
+    The rest goes to the start-up, loading the checkpoint, the rejoin, and the margin for saving. A shorter job is not
+    worth its start, so Slurm gets this as ``--time-min``.
     """
     walltime = island.config.walltime
     save_s = saves(scenario, island).nbytes / scenario.save_rate

@@ -1,6 +1,7 @@
-"""Time and memory of the merge rules for a whole model, beyond those of the mean.
+"""The cost of merging a whole model: the time and memory of the rules beyond the mean, and the hub's CPU time.
 
-The constants are in ``outer.merge.cost``. RDA's is fitted with those of ``hub_load``. The others are rounded from
+The rules' constants are in ``outer.merge.cost``. RDA's and the hub's are fitted to ``benchmarks.hub_cost_per_parameter``
+with int4 and RDA, at 144M and 577M parameters, so the values for other codecs are rough. The other rules' are rounded from
 ``python -m benchmarks.merge_cost --rows 1280 --columns 4352 --block 640`` on one shared AMD EPYC core.
 
 Tensors that are merged in parallel share the threads, but a slot lasts at least as long as its slowest tensor. Fewer
@@ -19,16 +20,24 @@ from torchtitan_diloco.config.validation.outer_step import SPARSE
 from torchtitan_diloco.outer.merge.cost import TILE_THREADS, is_serial, memory_limit, merge_s, working_bytes
 from torchtitan_diloco.outer.registry import MERGE, SHIPPED
 from torchtitan_diloco.util.units import duration
-from torchtitan_diloco.workflows.plan import resources
 from torchtitan_diloco.workflows.plan.links import fragment_count, merge_rules, payload_bytes
 from torchtitan_diloco.workflows.plan.model_size import known_shape, tensor_shapes
-from torchtitan_diloco.workflows.plan.resources import has_hub
+from torchtitan_diloco.workflows.plan.resources import has_hub, hub_disk
 from torchtitan_diloco.workflows.plan.scenario import Scenario
-
-# JOINED merging
 
 ASSUMED_WIDTH = 4096
 """A model whose tensors are not known counts as square matrices of this width, all under its slowest rule."""
+
+SUM_S, STEP_S = 0.2e-9, 2.8e-9
+"""Seconds per parameter to add one island's delta, and to encode the result and take the outer step."""
+PLAIN_SUM_S, SPARSE_SUM_S, SPARSE_ENCODE_S = 0.7e-9, 1.0e-9, 10e-9
+"""The same for one island's delta without block scales, and the additional time to select a sparse result."""
+TRANSFER_S, LOOP_S = 1.4e-9, 0.3e-9
+"""Seconds per byte of payload in the threads that encrypt and verify it, and on the event loop."""
+LOG_S, SAVE_S = 1.7e-9, 0.5e-9
+"""Seconds of CPU time per byte of the result log, and of a save."""
+CONTROL_S = 10e-3
+"""Seconds per slot and island that do not depend on the model's size."""
 
 
 class TensorCost(NamedTuple):
@@ -45,16 +54,19 @@ class MergeCost(NamedTuple):
 
 
 def merge_cost(scenario: Scenario) -> MergeCost:
-    config, sync = scenario.config, scenario.config.semi_sync
+    config = scenario.config
+    sync = config.semi_sync
     if merge_rules(sync) == {"mean"} or not sync.traits.has_slots:
         return MergeCost()
     merge, shape = sync.merge, known_shape(config)
     if shape:
-        tensors, groups = tensor_shapes(shape), [(group.match, group.method) for group in merge.rules]
+        tensors = tensor_shapes(shape)
+        groups = [(group.match, group.method) for group in merge.rules]
         default = merge.method
     else:
         width = min(ASSUMED_WIDTH, math.isqrt(scenario.parameters))
-        tensors, groups = (("", (width, width)),) * round(scenario.parameters / width**2), []
+        tensors = (("", (width, width)),) * round(scenario.parameters / width**2)
+        groups = []
         default = max(
             sorted(merge_rules(sync)), key=lambda r: merge_s(r, (width, width), 1, merge.iso_c_block)
         )
@@ -65,7 +77,7 @@ def merge_cost(scenario: Scenario) -> MergeCost:
     if _is_fused(scenario):
         core_s = sum(seconds for seconds, _ in costs)
         slowest = _schedule(costs, fragment_count(sync), owners, 1, 0).wall_s
-        return MergeCost(core_s, slowest / min(scenario.merge_threads, TILE_THREADS))
+        return MergeCost(core_s, slowest / tile_threads(scenario))
     # The speed-up of one tensor on several threads is unknown, so none is assumed.
     threads = scenario.merge_threads if _is_parallel(scenario) else 1
     return _schedule(costs, fragment_count(sync), owners, threads, memory_limit(scenario.parameters))
@@ -145,26 +157,8 @@ def _schedule(
     )
 
 
-# JOINED hub_load
-# The hub's work in one sync interval. The disk's speed is not modelled; `preflight --hub` measures it.
-#
-# The constants are fitted to ``benchmarks.hub_cost_per_parameter`` with int4 and RDA, at 144M and 577M parameters.
-# The values for other codecs are rough.
-
-SUM_S, STEP_S = 0.2e-9, 2.8e-9
-"""Seconds per parameter to add one island's delta, and to encode the result and take the outer step."""
-PLAIN_SUM_S, SPARSE_SUM_S, SPARSE_ENCODE_S = 0.7e-9, 1.0e-9, 10e-9
-"""The same for one island's delta without block scales, and the additional time to select a sparse result."""
-TRANSFER_S, LOOP_S = 1.4e-9, 0.3e-9
-"""Seconds per byte of payload in the threads that encrypt and verify it, and on the event loop."""
-LOG_S, SAVE_S = 1.7e-9, 0.5e-9
-"""Seconds of CPU time per byte of the result log, and of a save."""
-CONTROL_S = 10e-3
-"""Seconds per slot and island that do not depend on the model's size."""
-
-
 class HubLoad(NamedTuple):
-    """Seconds of CPU time and bytes, per sync interval.
+    """The hub's CPU seconds and bytes per sync interval. The disk's speed is not modelled; `preflight --hub` measures it.
 
     Attributes:
         merge_s: For the mean, the result's encoding and the outer step. ``merge_cost`` has the other rules.
@@ -191,9 +185,10 @@ class HubLoad(NamedTuple):
 def hub_load(scenario: Scenario, interval_s: float) -> HubLoad:
     """Return the load if every island contributes to every slot. It is zero unless a hub merges."""
     config, sync, parameters = scenario.config, scenario.config.semi_sync, scenario.parameters
-    if not resources.has_hub(config) or sync.traits.gossip:
+    if not has_hub(config) or sync.traits.gossip:
         return HubLoad()
-    (up, down), wire, islands = payload_bytes(sync), sync.codec.wire, len(scenario.islands)
+    up, down = payload_bytes(sync)
+    wire, islands = sync.codec.wire, len(scenario.islands)
     sum_s = SUM_S if wire in ("int8", "int4", "fp4_e3m0") else SPARSE_SUM_S if wire in SPARSE else PLAIN_SUM_S
     step_s = STEP_S + SPARSE_ENCODE_S * (wire in SPARSE and sync.codec.result == "wire")
     saves = 1 / config.hub.save_every
@@ -205,7 +200,7 @@ def hub_load(scenario: Scenario, interval_s: float) -> HubLoad:
         control_s=fragment_count(sync) * islands * CONTROL_S,
         transferred=parameters * islands * (up + down),
         logged=parameters * down,
-        saved=saves * resources.hub_disk(config, parameters)["outer state"],
+        saved=saves * hub_disk(config, parameters)["outer state"],
     )
 
 

@@ -1,4 +1,4 @@
-"""Peak host memory and disk space of islands and the hub, in bytes by item. Fragments count as equal in size."""
+"""Peak host memory, GPU memory and disk space of islands and the hub, in bytes by item. Fragments count as equal in size."""
 
 import math
 import re
@@ -26,8 +26,6 @@ from torchtitan_diloco.workflows.plan.model_size import (
     tensor_shapes,
 )
 
-# JOINED resources
-
 Bytes = dict[str, float]
 
 RANK_PROCESS = 4e9
@@ -42,8 +40,19 @@ STRUCTURED_LOG = 8e3
 """Growth of TorchTitan's structured logs for each step and rank."""
 LESS_MEMORY = 'raise semi_sync.fragments, or use several nodes with island.gateways = "per_node"'
 
+RUNTIME = 3e9
+"""Allowance for the CUDA context, NCCL's buffers and kernel workspaces."""
+FRAGMENTATION = 0.1
+"""Allowance for the caching allocator, as a share of the tensors."""
+KEPT_FRAGMENTS = 2  # see island.device_copies
+LOSS_CHUNKS = 8  # TorchTitan's default
+LESS_GPU_MEMORY = (
+    'lower training.local_batch_size, set activation_checkpoint.mode = "full", or use more nodes'
+)
+DTYPE_BYTES = {"bfloat16": 2, "float32": 4}
 
-def step_memory(config: RunConfig, parameters: int) -> float:
+
+def _step_memory(config: RunConfig, parameters: int) -> float:
     """Return the temporaries of one process that steps whole tensors, or 0 for other outer optimizers."""
     sync, shape = config.semi_sync, known_shape(config)
     if (
@@ -65,7 +74,7 @@ def slots_in_flight(config: RunConfig) -> int:
     return max(1, math.ceil(sync.overlap * fragment_count(sync) / config.island_sync_every))
 
 
-def keeps_sent_fragments(config: RunConfig) -> bool:
+def _keeps_sent_fragments(config: RunConfig) -> bool:
     """Return whether the ranks of a streaming island hold each fragment in flight as it was sent, to rebase it."""
     sync = config.semi_sync
     return sync.keeps_overlap and sync.trains_during_slots and not sync.traits.hub_clock
@@ -90,10 +99,11 @@ def gateway_memory(config: RunConfig, parameters: int, gateways: int = 1) -> Byt
     if sync.traits.gossip:
         copies = 2 + (codec_bytes(sync.codec) < FLOAT32)
         return _nonzero(items | {"mixing buffers": copies * FLOAT32 * parameters})
-    (up, down), share = payload_bytes(sync, largest=True), _share_in_flight(config)
+    up, down = payload_bytes(sync, largest=True)
+    share = _share_in_flight(config)
     items["next version"] = share * state
     # Between several gateways, the old and the new version are also copied to the edges of the tensors.
-    if temporaries := step_memory(config, parameters):
+    if temporaries := _step_memory(config, parameters):
         items["outer step"] = temporaries + 2 * share * state * (gateways > 1)
     items["payloads"] = parameters * (_share_unmerged(config) * up + share * down) / gateways
     items["transfer buffers"] = TRANSFER_BUFFERS
@@ -112,7 +122,7 @@ def rank_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     return _nonzero(
         {
             "staging": FLOAT32 * shard * _share_unmerged(config) * (not traits.standalone),
-            "sent fragments": FLOAT32 * shard * _share_in_flight(config) * keeps_sent_fragments(config),
+            "sent fragments": FLOAT32 * shard * _share_in_flight(config) * _keeps_sent_fragments(config),
             "reference parameters": FLOAT32 * shard * traits.hub_clock,
             "the guard's comparison": shard * weight_bytes(config) * compares,
             "checkpoint copy": inner * _saves_in_background(config),
@@ -202,13 +212,16 @@ def hub_memory(config: RunConfig, parameters: int) -> Bytes:
         "payloads": open_share * (sync.num_islands * up + down),
         "write backlog": min(hub.write_backlog_mb * 2**20, state + down) + (state + down) / fragments,
         "processes": processes,
-    } | _nonzero({"outer step": step_memory(config, parameters) * max(1, hub.workers + len(hub.worker_urls))})
+    } | _nonzero(
+        {"outer step": _step_memory(config, parameters) * max(1, hub.workers + len(hub.worker_urls))}
+    )
 
 
 def hub_disk(config: RunConfig, parameters: int) -> Bytes:
     if not has_hub(config) or config.semi_sync.traits.gossip:
         return {}
-    state, (_, down) = _hub_state(config, parameters), payload_bytes(config.semi_sync)
+    state = _hub_state(config, parameters)
+    _, down = payload_bytes(config.semi_sync)
     return {
         "outer state": state,
         "save in progress": state,
@@ -241,46 +254,15 @@ def _nonzero(items: Bytes) -> Bytes:
     return {name: size for name, size in items.items() if size}
 
 
-# JOINED gpu_memory
-# Peak memory of an island's fullest GPU, in bytes by item. ``benchmarks/gpu_memory.py`` checks it against PyTorch.
-#
-# The items are the sharded weights, gradients and optimizer state, the unsharded layers, the activations and the runtime.
-# ``tests/integration/cuda_stub`` requires that the compiled recipes stay within the sum.
-# The sum is too low with tensor parallelism. Pipelines, context parallelism and experts have not been compared.
-
-RUNTIME = 3e9
-"""Allowance for the CUDA context, NCCL's buffers and kernel workspaces."""
-FRAGMENTATION = 0.1
-"""Allowance for the caching allocator, as a share of the tensors."""
-KEPT_FRAGMENTS = 2  # see island.device_copies
-LOSS_CHUNKS = 8  # TorchTitan's default
-LESS_GPU_MEMORY = (
-    'lower training.local_batch_size, set activation_checkpoint.mode = "full", or use more nodes'
-)
-DTYPE_BYTES = {"bfloat16": 2, "float32": 4}
-
-
-def capacity(site: Site) -> float | None:
-    """Return the memory that the profile's ``gpu`` names, or None."""
-    named = re.search(r"(\d+(?:\.\d+)?) ?Gi?B", site.gpu, re.IGNORECASE)
-    return float(named[1]) * 1e9 if named else None
-
-
-def unverified(config: RunConfig) -> list[str]:
-    """Name the features in use for which the estimate is too low, or has not been compared with the memory tracker."""
-    degrees, shape = config.parallelism, approximate_shape(config)
-    used = {
-        "tensor parallelism": degrees.tensor_parallel_degree > 1,
-        "pipeline parallelism": degrees.pipeline_parallel_degree > 1,
-        "context parallelism": degrees.context_parallel_degree > 1,
-        "experts": shape and shape.experts,
-    }
-    return [name for name, is_used in used.items() if is_used]
-
-
 def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
+    """Return the peak memory of an island's fullest GPU. ``benchmarks/gpu_memory.py`` checks it against PyTorch.
+
+    The items are the sharded weights, gradients and optimizer state, the unsharded layers, the activations and the runtime.
+    ``tests/integration/cuda_stub`` requires that the compiled recipes stay within the sum. The sum is too low with tensor
+    parallelism. Pipelines, context parallelism and experts have not been compared.
+    """
     items, fragments = tensor_memory(config, parameters, world), fragment_count(config.semi_sync)
-    rebases = config.semi_sync.traits.hub_clock or keeps_sent_fragments(config)
+    rebases = config.semi_sync.traits.hub_clock or _keeps_sent_fragments(config)
     if rebases and fragments > 1 and not config.training.enable_cpu_offload:
         shard = DTYPE_BYTES[config.training.dtype] * shard_size(config, parameters, world)
         items["fragments being exchanged"] = shard * min(KEPT_FRAGMENTS / fragments, 0.5)
@@ -296,20 +278,18 @@ def tensor_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
         if shape and config.checkpoint.enable:
             qkv = shape.n_layers * shape.dim * _qkv_width(shape)
             items["QKV copy for checkpoints"] = weight * qkv / world
-    return items | (_step(config, shape) if shape else {})
+    return items | (_step_tensors(config, shape) if shape else {})
 
 
 def _qkv_width(shape: Shape) -> int:
     return shape.head_dim * (shape.n_heads + 2 * shape.n_kv_heads)
 
 
-def _step(config: RunConfig, shape: Shape) -> Bytes:
+def _step_tensors(config: RunConfig, shape: Shape) -> Bytes:
     """Return the temporary tensors in the loss or in the last layer's backward pass, whichever needs more."""
     training, degrees = config.training, config.parallelism
-    compute, reduce = (
-        DTYPE_BYTES[training.mixed_precision_param],
-        DTYPE_BYTES[training.mixed_precision_reduce],
-    )
+    compute = DTYPE_BYTES[training.mixed_precision_param]
+    reduce = DTYPE_BYTES[training.mixed_precision_reduce]
     tp, pp = degrees.tensor_parallel_degree, degrees.pipeline_parallel_degree
     # A pipeline stage may hold all microbatches.
     tokens = training.local_batch_size * training.seq_len / degrees.context_parallel_degree / tp
@@ -342,3 +322,21 @@ def _saved_per_token(shape: Shape, mode: str) -> int:
         return 2 * shape.dim + attention + shape.ffn_dim * (not shape.experts)
     norms = _qkv_width(shape) * (shape.name == "qwen3")
     return (4 + 2 * shape.top_k) * shape.dim + attention + norms + 4 * shape.ffn_dim * (shape.top_k or 1)
+
+
+def capacity(site: Site) -> float | None:
+    """Return the memory that the profile's ``gpu`` names, or None."""
+    named = re.search(r"(\d+(?:\.\d+)?) ?Gi?B", site.gpu, re.IGNORECASE)
+    return float(named[1]) * 1e9 if named else None
+
+
+def unverified(config: RunConfig) -> list[str]:
+    """Name the features in use for which the estimate is too low, or has not been compared with the memory tracker."""
+    degrees, shape = config.parallelism, approximate_shape(config)
+    used = {
+        "tensor parallelism": degrees.tensor_parallel_degree > 1,
+        "pipeline parallelism": degrees.pipeline_parallel_degree > 1,
+        "context parallelism": degrees.context_parallel_degree > 1,
+        "experts": shape and shape.experts,
+    }
+    return [name for name, is_used in used.items() if is_used]

@@ -1,4 +1,7 @@
-"""The inputs of a prediction: a run's settings, with the hardware, speed and link of each island."""
+"""The inputs of a prediction: a run's settings, with the hardware, speed and link of each island.
+
+An island's step time is given, measured in a real run, or estimated from its GPUs and from FSDP's traffic.
+"""
 
 import math
 import statistics
@@ -25,48 +28,11 @@ from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.model_size import known_shape, parameters_and_flops, tensor_shapes
 from torchtitan_diloco.workflows.plan.resources import DTYPE_BYTES
 
-# JOINED fabric
-# The traffic of FSDP between the nodes of one island, which bounds its step time from below.
-#
-# Each accumulated pass all-gathers the parameters twice, or once without resharding, and reduce-scatters the gradients.
-# Each of n nodes receives (n - 1) / n of those bytes, and HSDP adds its all-reduce. Activations are left out.
-
-FABRIC = "network inside an island"
-"""The name of this bottleneck."""
-LESS_TRAFFIC = 'raise training.local_batch_size or set parallelism.fsdp_reshard_after_forward = "never", if GPU memory allows'
-
-
-def fsdp_bytes(job: Job, parameters: int, passes: float) -> float:
-    """Return the bytes that a node receives from other nodes in a step of ``passes`` accumulated gradients.
-
-    It is assumed that each byte enters a node once, and reaches the node's other GPUs over their own links.
-    """
-    training, degrees = job.config.training, job.config.parallelism
-    stages = degrees.pipeline_parallel_degree
-    # If tensor or expert parallelism spans several nodes, each of them needs only its part of the parameters.
-    spanned = max(1, max(degrees.tensor_parallel_degree, degrees.expert_parallel_degree) / job.ranks)
-    needed = parameters / stages / spanned
-    nodes = max(1, job.nodes / stages / spanned)  # that need the same parameters
-    shards = max(1, nodes / degrees.data_parallel_replicate_degree)
-    replicas = nodes / shards
-
-    all_gathers = 1 if degrees.keeps_unsharded else 2
-    gathered = all_gathers * needed * DTYPE_BYTES[training.mixed_precision_param]
-    gradients = needed * DTYPE_BYTES[training.mixed_precision_reduce]
-    among_shards = (gathered + gradients) * (1 - 1 / shards)
-    among_replicas = 2 * gradients / shards * (1 - 1 / replicas)
-    all_reduces = 1 if V04 else passes  # TorchTitan 0.4 waits for the last pass
-    return passes * among_shards + all_reduces * among_replicas
-
-
-# JOINED scenario
-
 T = TypeVar("T")
 
 DEFAULT_SITE = "cloud"
 DEFAULT_MFU = 0.4
 NEWTON_SCHULZ_STEPS = 5
-BFLOAT16 = 2
 COPY_RATE = 5e9
 """Assumed bytes per second between a rank's parameters and host memory."""
 LEAST_STEP_S = 0.005
@@ -75,6 +41,13 @@ _ESTIMATES = ("assumed", "FSDP")
 """How the source of an estimated step time begins."""
 PEAK_FLOPS = {"A100": 312e12, "H100": 989e12, "H200": 989e12, "MI250X": 191.5e12, "MI300X": 1300e12}
 """Dense bfloat16 peak of one rank's GPU, keyed by a part of the profile's `gpu`."""
+
+FABRIC = "network inside an island"
+"""The name of the bottleneck that FSDP's traffic causes."""
+LESS_TRAFFIC = 'raise training.local_batch_size or set parallelism.fsdp_reshard_after_forward = "never", if GPU memory allows'
+
+_BATCH_KEYS = ("training.seq_len", "training.local_batch_size", "training.global_batch_size")
+_RECALIBRATE = "calibrate with a run of the same model, batch and island size, or give --step-s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +151,8 @@ def build_scenario(
         step_s: Step times, like ``links``. Without them, ``measured`` applies, and else an estimate at ``mfu``.
         measured: Paces by island. An island without one takes that of an island with the same site and size.
     """
-    count, sites = config.semi_sync.num_islands, {table.id: table.site for table in config.islands}
+    count = config.semi_sync.num_islands
+    sites = {table.id: table.site for table in config.islands}
     profiles = {name: load_site(name, near) for name in {site, *filter(None, sites.values())}}
     jobs = [Job.of_island(_as_deployed(config, i), profiles[sites.get(i) or site]) for i in range(count)]
     given = per_island(step_s, count, "--step-s") if step_s else None
@@ -225,10 +199,36 @@ def is_fabric_bound(job: Job, parameters: int) -> bool:
 
 
 def _fabric_s(job: Job, parameters: int) -> float:
+    """Return the time of FSDP's traffic between an island's nodes, which bounds its step time from below."""
     if not job.site.fabric_gbit:
         return 0.0
     passes = max(1, job.config.training.global_batch_size / sequences_per_pass(job))
-    return fsdp_bytes(job, parameters, passes) / (job.site.fabric_gbit * 1e9 / 8)
+    return _fsdp_bytes(job, parameters, passes) / (job.site.fabric_gbit * 1e9 / 8)
+
+
+def _fsdp_bytes(job: Job, parameters: int, passes: float) -> float:
+    """Return the bytes that a node receives from other nodes in a step of ``passes`` accumulated gradients.
+
+    Each pass all-gathers the parameters twice, or once without resharding, and reduce-scatters the gradients. Each of n
+    nodes receives (n - 1) / n of those bytes, and HSDP adds its all-reduce. Activations are left out. It is assumed that
+    each byte enters a node once, and reaches the node's other GPUs over their own links.
+    """
+    training, degrees = job.config.training, job.config.parallelism
+    stages = degrees.pipeline_parallel_degree
+    # If tensor or expert parallelism spans several nodes, each of them needs only its part of the parameters.
+    spanned = max(1, max(degrees.tensor_parallel_degree, degrees.expert_parallel_degree) / job.ranks)
+    needed = parameters / stages / spanned
+    nodes = max(1, job.nodes / stages / spanned)  # that need the same parameters
+    shards = max(1, nodes / degrees.data_parallel_replicate_degree)
+    replicas = nodes / shards
+
+    all_gathers = 1 if degrees.keeps_unsharded else 2
+    gathered = all_gathers * needed * DTYPE_BYTES[training.mixed_precision_param]
+    gradients = needed * DTYPE_BYTES[training.mixed_precision_reduce]
+    among_shards = (gathered + gradients) * (1 - 1 / shards)
+    among_replicas = 2 * gradients / shards * (1 - 1 / replicas)
+    all_reduces = 1 if V04 else passes  # TorchTitan 0.4 waits for the last pass
+    return passes * among_shards + all_reduces * among_replicas
 
 
 def _estimated_pace(job: Job, mfu: float, fabric_s: float) -> tuple[Pace, str]:
@@ -244,9 +244,8 @@ def _estimated_pace(job: Job, mfu: float, fabric_s: float) -> tuple[Pace, str]:
     seconds = tokens * parameters_and_flops(job.config)[1] / (job.nodes * job.ranks * peak * mfu)
     optimizer_s = _muon_s(job, peak * mfu)
     if fabric_s > seconds:
-        return Pace(
-            fabric_s + optimizer_s, tokens
-        ), f"FSDP's traffic at {job.site.fabric_gbit} Gbit/s per node"
+        source = f"FSDP's traffic at {job.site.fabric_gbit} Gbit/s per node"
+        return Pace(fabric_s + optimizer_s, tokens), source
     source = f"assumed {mfu:.0%} MFU on {job.site.gpu}"
     if job.nodes > 1 and not job.site.fabric_gbit:
         source += ", without FSDP's traffic (the profile has no fabric_gbit)"
@@ -267,15 +266,14 @@ def _muon_s(job: Job, flops_per_s: float) -> float:
             longest = max(longest, each)
             values += math.prod(size)
     compute_s = max(longest, flops / (job.nodes * job.ranks)) / flops_per_s
-    node_bytes = 2 * BFLOAT16 * values / job.nodes * (1 - 1 / job.nodes)
+    node_bytes = 2 * DTYPE_BYTES["bfloat16"] * values / job.nodes * (1 - 1 / job.nodes)
     return compute_s + node_bytes / ((job.site.fabric_gbit or math.inf) * 1e9 / 8)
 
 
 def tokens_per_step(job: Job) -> int:
     training = job.config.training
-    return (
-        training.global_batch_size if training.global_batch_size > 0 else sequences_per_pass(job)
-    ) * training.seq_len
+    sequences = training.global_batch_size if training.global_batch_size > 0 else sequences_per_pass(job)
+    return sequences * training.seq_len
 
 
 def sequences_per_pass(job: Job) -> int:
@@ -305,13 +303,6 @@ def _with(table: Any, key: str, value: Any) -> Any:
     return replace(table, **{name: _with(getattr(table, name), rest, value) if rest else value})
 
 
-# JOINED calibration
-# Read the step times of a real run, and check that they apply to the planned one.
-
-BATCH = ("training.seq_len", "training.local_batch_size", "training.global_batch_size")
-REMEDY = "calibrate with a run of the same model, batch and island size, or give --step-s"
-
-
 def measured_paces(run: Path) -> dict[int, Pace]:
     """Return the pace of each island that has trained in a run's or an island's folder. Raises UserError if none has."""
     paces = {}
@@ -335,14 +326,15 @@ def measured_paces(run: Path) -> dict[int, Pace]:
 
 def check_calibration(run: Path, paces: dict[int, Pace], scenario: Scenario) -> list[str]:
     """Raise UserError if ``run`` trained another model or batch. Return warnings about what is uncertain."""
-    warnings, config = [], _stored_config(run)
+    warnings = []
+    config = _stored_config(run)
     if config is None:
         warnings.append(
             f"{run} has no usable {RunPaths.config}, so it is assumed to have trained the same model"
         )
     elif (parameters := parameters_and_flops(config)[0]) != scenario.parameters:
         raise UserError(
-            f"--calibrate: {run} trained a model of {parameters:,} parameters, not {scenario.parameters:,}; {REMEDY}"
+            f"--calibrate: {run} trained a model of {parameters:,} parameters, not {scenario.parameters:,}; {_RECALIBRATE}"
         )
     for number, island in enumerate(scenario.islands):
         if number not in paces:
@@ -350,13 +342,13 @@ def check_calibration(run: Path, paces: dict[int, Pace], scenario: Scenario) -> 
         whose = f"island {number} of {run}"
         if config is not None and number < config.semi_sync.num_islands:
             own = for_island(config, number)
-            for key in BATCH:
+            for key in _BATCH_KEYS:
                 if (used := get(own, key)) != (wanted := get(island.config, key)):
-                    raise UserError(f"--calibrate: {whose} had {key} = {used}, not {wanted}; {REMEDY}")
+                    raise UserError(f"--calibrate: {whose} had {key} = {used}, not {wanted}; {_RECALIBRATE}")
         if (tokens := paces[number].tokens) != (planned := tokens_per_step(island.job)):
             difference = f"{whose} trained {tokens:,} tokens per step, not {planned:,}"
             if has_stated_size(island.job):
-                raise UserError(f"--calibrate: {difference}; {REMEDY}")
+                raise UserError(f"--calibrate: {difference}; {_RECALIBRATE}")
             warnings.append(
                 f"{difference}; the plan uses the measured batch, so set the island's ranks to match"
             )
@@ -383,9 +375,8 @@ def _pace(events: Iterable[Event]) -> Pace | None:
         elif event["event"] == "inner":
             if previous is not None and event["step"] > previous:
                 # `seconds` is the mean since the previous event, including stalls.
-                seconds = (event.get("seconds") or 0) - stalled / (
-                    event.get("steps") or event["step"] - previous
-                )
+                steps = event.get("steps") or event["step"] - previous
+                seconds = (event.get("seconds") or 0) - stalled / steps
                 if seconds > 0 and (event.get("tokens") or 0) > 0:
                     tokens = event["tokens"]
                     times.setdefault(tokens, []).append(seconds)

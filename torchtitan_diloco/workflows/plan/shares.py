@@ -1,4 +1,7 @@
-"""Each source's share of a run's tokens, and how often the run reads it."""
+"""How a run's tokens are divided among its islands and among its sources.
+
+An island's share of the merge weight depends on its batch, and a source's share decides how often the run reads it.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,11 +31,12 @@ from torchtitan_diloco.workflows.plan.scenario import (
 )
 from torchtitan_diloco.workflows.plan.timing import predict
 
-# JOINED batches
-# Each island's share of the tokens and of the merge weight, and the batch that makes its work count.
-
 LEAST_STEPS = 5
 """Steps that accumulation must leave in an island's sync interval. Fewer have not been measured."""
+
+MOST_EPOCHS = 4
+"""Repeated data is nearly as good as new data up to here (Muennighoff et al. 2023, arXiv:2305.16264)."""
+_NAMED = 5  # sources in the warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +79,8 @@ def shares(scenario: Scenario) -> list[Share]:
     if len(islands) < 2 or not sync.traits.outer_loop:
         return []
     counts = [(steps := _steps(scenario, island), steps * island.pace.tokens) for island in islands]
-    total, found = sum(tokens for _, tokens in counts), weights(counts, merge_weight(sync.merge, sync.outer))
+    total = sum(tokens for _, tokens in counts)
+    found = weights(counts, merge_weight(sync.merge, sync.outer))
     return [
         Share(i, each.job.nodes * each.job.ranks, each.pace.tokens, counts[i][1] / total, found[i])
         for i, each in enumerate(islands)
@@ -112,13 +117,6 @@ def recommend_batches(scenario: Scenario) -> list[Batch]:
         sizes = training.local_batch_size, wanted, wanted * per_pass
         batches.append(Batch(number, *sizes, every, wanted == now, assumed))
     return batches
-
-
-# JOINED shares
-
-MOST_EPOCHS = 4
-"""Repeated data is nearly as good as new data up to here (Muennighoff et al. 2023, arXiv:2305.16264)."""
-_NAMED = 5  # sources in the warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,12 +167,12 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
         names = source_names(view.data.paths)
         if config.data.shared and len(names) == len(first) and set(names) != set(first):
             names = first  # the same corpora under other names
-        weights = weights_if_known(sources, [sequences[source.path] for source in sources])
-        are_weights_known &= weights is not None
-        shares = shares_of(dict(enumerate(weights or weights_of(sources, [1] * len(sources)))))
+        known = weights_if_known(sources, [sequences[source.path] for source in sources])
+        are_weights_known &= known is not None
+        mixture = shares_of(dict(enumerate(known or weights_of(sources, [1] * len(sources)))))
         for number, source in enumerate(sources):
             corpus = _find(corpora[names[number]], source.path, training_tokens(sequences[source.path], view))
-            corpus.reads.append((shares[number] * tokens, _shards(source, view.data.shards)))
+            corpus.reads.append((mixture[number] * tokens, _shards(source, view.data.shards)))
     found = [each for namesakes in corpora.values() for each in namesakes]
     if not are_weights_known:
         return [SourceUse(each.path, None, each.tokens, None) for each in found]
@@ -226,7 +224,7 @@ def _has_permanent_shards(config: RunConfig) -> bool:
 
 def training_tokens(sequences: int, config: RunConfig) -> int | None:
     """Return the tokens that are not held out of a corpus with these `stored_sequences`; None if it has none."""
-    from torchtitan_diloco.data.reading.held_out import held_out_count
+    from torchtitan_diloco.data.reading.held_out import held_out_count  # slow: imports Arrow
 
     seq_len = config.training.seq_len
     return max(0, sequences - held_out_count(sequences, config.data.held_out)) * seq_len or None
@@ -249,12 +247,12 @@ def estimated_island_tokens(config: RunConfig, file: Path | None) -> dict[int, f
     budget = training.tokens or training.cooldown_tokens
     if budget and sync.traits.standalone:
         return dict.fromkeys(ids, budget)
-    shares = {i: tokens / (sum(at_full_length.values()) or 1) for i, tokens in at_full_length.items()}
+    parts = {i: tokens / (sum(at_full_length.values()) or 1) for i, tokens in at_full_length.items()}
     if sync.traits.hub_clock:  # islands step at their own speeds, and the fastest one counts the run's steps
         by_speed = {each.island: each.tokens for each in estimated_shares(config, file)}
-        shares = by_speed if by_speed.keys() == shares.keys() else shares
-    total = budget or min((at_full_length[i] / shares[i] for i in ids if shares[i]), default=0)
-    return {i: share * total for i, share in shares.items()}
+        parts = by_speed if by_speed.keys() == parts.keys() else parts
+    total = budget or min((at_full_length[i] / parts[i] for i in ids if parts[i]), default=0)
+    return {i: part * total for i, part in parts.items()}
 
 
 def _batch_tokens(view: RunConfig, file: Path | None) -> int:
@@ -290,12 +288,10 @@ def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[Finding]:
     remedy = "shorten the run or add data"
     if any(each.share and (each.epochs or 0) <= MOST_EPOCHS for each in uses):
         remedy = "lower the weight, or remove all weights to weigh the sources by their tokens"
-    yield (
-        Finding(
-            f"data.sources: the run repeats {', '.join(named[:_NAMED])}{more}, and data loses its value after about "
-            f"{MOST_EPOCHS}",
-            remedy,
-        )
+    yield Finding(
+        f"data.sources: the run repeats {', '.join(named[:_NAMED])}{more}, and data loses its value after about "
+        f"{MOST_EPOCHS}",
+        remedy,
     )
 
 

@@ -1,4 +1,4 @@
-"""What a site stores beyond its checkpoints, and whether all of it fits the site's quotas."""
+"""What each site stores beyond its checkpoints: its share of the corpora, and whether everything fits its quotas."""
 
 import math
 import os
@@ -30,7 +30,12 @@ from torchtitan_diloco.workflows.plan.resources import Bytes
 from torchtitan_diloco.workflows.plan.scenario import Scenario, per_island
 from torchtitan_diloco.workflows.plan.shares import training_tokens
 
-# JOINED storage
+MARGIN = 1.25
+"""A site stores this many times the text that it is expected to read."""
+LEAST_MARGIN = 1.1
+"""What must be left of the margin once a share is rounded to whole parts."""
+LARGE_BYTES = 1e11
+"""Shares of an undivided corpus are proposed from this size on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,15 +119,15 @@ def _corpora(config: RunConfig, tokens: float) -> Bytes:
     weights = estimated_weights(config)
     total = sum(weights) or 1
     return {
-        one.path: corpus_bytes(config, one.path, one.share or EVERYTHING, tokens * weight / total)
+        one.path: _corpus_bytes(config, one.path, one.share or EVERYTHING, tokens * weight / total)
         for one, weight in zip(config.data.sources, weights, strict=True)
     }
 
 
-def corpus_bytes(config: RunConfig, path: str, share: str, tokens: float) -> float:
+def _corpus_bytes(config: RunConfig, path: str, share: str, tokens: float) -> float:
     """Return the bytes of a share of a corpus, which is taken to have ``tokens`` if it is not on this machine."""
     stored = _stored_bytes(typical_part(path))
-    with suppress(UserError):
+    with suppress(UserError):  # an unreadable division is estimated like an absent one
         if stored and is_divided(path):
             return load_division(path).scaled(stored, share)
     shape = approximate_shape(config)
@@ -138,20 +143,9 @@ def _stored_bytes(path: str) -> int:
 
     if is_token_source(path):
         return sum(file.size for file in described_files(path))
-    with suppress(UserError, OSError):
+    with suppress(UserError, OSError):  # the corpus may be only at the sites
         return sum(record.bytes for record in load_manifest(path).files)
     return 0
-
-
-# JOINED corpus_shares
-# Propose the share of each corpus that each site stores, from the tokens that its island is expected to read.
-
-MARGIN = 1.25
-"""A site stores this many times the text that it is expected to read."""
-LEAST_MARGIN = 1.1
-"""What must be left of the margin once a share is rounded to whole parts."""
-LARGE_BYTES = 1e11
-"""Shares of an undivided corpus are proposed from this size on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +174,9 @@ def side_by_side(reads: Sequence[float], corpus: float, division: Division | Non
         first = round(squeeze * sum(widths[:number])) + (grown if squeeze == 1 else 0)
         count = max(2, math.ceil(width))  # one percentile may fall between two parts
         least = width * LEAST_MARGIN / MARGIN
-        while division and count < PERCENTILES and _stored(division, _share(first, count)) < least:
+        while (
+            division and count < PERCENTILES and _filled_percentiles(division, _share(first, count)) < least
+        ):
             count += 1
             grown += 1
         shares.append(_share(first, count))
@@ -191,13 +187,13 @@ def _share(first: int, count: int) -> str:
     return compact(percentile % PERCENTILES for percentile in range(first, first + count))
 
 
-def _stored(division: Division, share: str) -> float:
+def _filled_percentiles(division: Division, share: str) -> float:
     """Return the percentiles that the parts of a share really fill."""
     sizes = division.sizes
     return PERCENTILES * sum(sizes[number] for number in division.held(share)[1:]) / sum(sizes[1:])
 
 
-def expected_tokens(plan: Estimate, queued: Sequence[float]) -> list[float]:
+def _expected_tokens(plan: Estimate, queued: Sequence[float]) -> list[float]:
     """Divide the run's tokens among islands that spend these parts of the time in the queue. Raises UserError."""
     if not all(0 <= fraction < 1 for fraction in queued):
         raise UserError("--queued: give fractions of the time, from 0 to below 1, such as 0.3")
@@ -208,14 +204,14 @@ def expected_tokens(plan: Estimate, queued: Sequence[float]) -> list[float]:
 
 
 def propose(scenario: Scenario, plan: Estimate, queued: Sequence[float] = ()) -> list[Proposal]:
-    """Return the proposals by source, then by island. Raises UserError.
+    """Propose shares by source, then by island, from the tokens that each island is expected to read. Raises UserError.
 
     A corpus that is not on this machine is taken to last for exactly one epoch. There are none unless all islands list
     the same corpora, in the same order.
     """
     from torchtitan_diloco.data.reading.streams import shares_of  # slow: imports NumPy
 
-    tokens = expected_tokens(plan, queued)
+    tokens = _expected_tokens(plan, queued)
     views = [island.config for island in scenario.islands]
     config = views[0]
     is_alike = config.data.shared and len({len(view.data.sources) for view in views}) == 1
@@ -235,7 +231,7 @@ def propose(scenario: Scenario, plan: Estimate, queued: Sequence[float] = ()) ->
         division = load_division(path) if is_divided(path) else None
         shares = side_by_side(reads, known[path] or sum(reads), division)
         for island, table, share in zip(plan.islands, tables, shares, strict=True):
-            stored = corpus_bytes(config, path, share, sum(reads))
+            stored = _corpus_bytes(config, path, share, sum(reads))
             proposals.append(Proposal(island.id, table.path, share, stored, table.share))
     return proposals
 

@@ -1,4 +1,4 @@
-"""Predict the steady state of a run without failures.
+"""Predict the steady state of a run without failures, including the time that checkpoints take from training.
 
 docs/reference/large-models.md#the-time-model-of-plan has each method's time per sync interval. Over a hub, the download
 follows the upload. Each rank also copies its shard to host memory and back once per interval.
@@ -24,74 +24,6 @@ from torchtitan_diloco.workflows.plan.links import codec_bytes, fragment_count, 
 from torchtitan_diloco.workflows.plan.merging import hub_load, merge_cost, tile_threads, transfer_rate
 from torchtitan_diloco.workflows.plan.scenario import COPY_RATE, FABRIC, Island, Scenario
 
-# JOINED saving
-# The time that checkpoints take from an island's training.
-
-HEADROOM = 2
-"""A recommended interval lasts this many saves, since shared file systems are often slower than usual."""
-BLOCKED_SHARE = 0.01
-"""A recommended interval loses at most this share of the time to the saves that block training."""
-LONGEST_PERIOD_S = 3600
-"""A recommended interval lasts at most this long, because a crash can lose all work since the last checkpoint."""
-
-
-@dataclass(frozen=True, slots=True)
-class Saves:
-    """An island's checkpoints. The times are per sync interval.
-
-    Attributes:
-        count: Saves per sync interval.
-        write_s: Time of writing. A save waits for the previous one, so the interval cannot be shorter.
-        blocked_s: Time in which training waits for the disk or, if it saves asynchronously, for the copy to the host.
-    """
-
-    nbytes: float = 0.0
-    count: float = 0.0
-    write_s: float = 0.0
-    blocked_s: float = 0.0
-
-
-def saves(scenario: Scenario, island: Island) -> Saves:
-    config = island.config
-    if not config.checkpoint.enable:
-        return Saves()
-    nbytes = checkpoint_size(config, scenario.parameters)
-    count = island.sync_every / config.checkpoint.interval
-    write_s = count * nbytes / scenario.save_rate
-    if config.checkpoint.async_mode == "disabled":
-        return Saves(nbytes, count, write_s, write_s)
-    shard = resources.shard_size(config, scenario.parameters, island.job.nodes * island.job.ranks)
-    return Saves(nbytes, count, write_s, count * inner_state(config, shard) / COPY_RATE)
-
-
-def load_s(scenario: Scenario, island: Island) -> float:
-    """Return the time in which a job loads and verifies its checkpoint, which is one pass at the rate of saving."""
-    return saves(scenario, island).nbytes / scenario.save_rate
-
-
-def longest_interval(scenario: Scenario) -> int:
-    """Return the largest ``checkpoint.interval`` at which every island saves within ``LONGEST_PERIOD_S``."""
-    sync = scenario.config.semi_sync
-    leading = min if sync.follows_fastest else max
-    steps = int(LONGEST_PERIOD_S / leading(island.pace.step_s for island in scenario.islands))
-    return steps // sync.sync_every * sync.sync_every or steps
-
-
-def ample_interval(scenario: Scenario) -> int:
-    """Return a ``checkpoint.interval``, as a multiple of ``sync_every``, at which no island's saves matter."""
-    fastest_s = min(scenario.compute_times)
-    steps = 1.0
-    for island in scenario.islands:
-        each = saves(scenario, island)
-        period_s = fastest_s if scenario.config.semi_sync.traits.hub_clock else island.compute_s
-        needed_s = max(HEADROOM * each.write_s, each.blocked_s / BLOCKED_SHARE)
-        steps = max(steps, island.config.checkpoint.interval * needed_s / period_s)
-    every = scenario.config.semi_sync.sync_every
-    return math.ceil(steps / every) * every
-
-
-# JOINED timing
-
 TCP_EFFICIENCY = 1448 / 1514
 """Payload share of an Ethernet frame."""
 TCP_WINDOW = 3 * 2**20
@@ -112,13 +44,21 @@ SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
 """The same for top-k codecs with error feedback, at a density of a few percent."""
 GOOD_UTILIZATION = 0.95
 
-MERGE_RULE, HUB_CPU = "merge rule", "hub CPU"
+MERGE_RULE = "merge rule"
+HUB_CPU = "hub CPU"
 HUB_BANDWIDTH = "hub bandwidth"
 HUB_THROUGHPUT = "hub throughput"
 FOLLOWING = "downloading and applying results"
 SAVING = "checkpoints"
 WINDOW = "transport.streams"
 """The bottleneck of connections that keep too few bytes in flight for the link's delay."""
+
+HEADROOM = 2
+"""A recommended ``checkpoint.interval`` lasts this many saves, since shared file systems are often slower than usual."""
+BLOCKED_SHARE = 0.01
+"""A recommended interval loses at most this share of the time to the saves that block training."""
+LONGEST_PERIOD_S = 3600
+"""A recommended interval lasts at most this long, because a crash can lose all work since the last checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +96,8 @@ class Timing:
 
 def predict(scenario: Scenario) -> Timing:
     """Stretch the sync interval of `_without_saves` by the time that islands wait for their checkpoints."""
-    free, traits = _without_saves(scenario), scenario.config.semi_sync.traits
+    free = _without_saves(scenario)
+    traits = scenario.config.semi_sync.traits
     stretches = []
     for island, utilization in zip(scenario.islands, free.utilizations, strict=True):
         each = saves(scenario, island)
@@ -242,7 +183,7 @@ def _pipelined_s(causes: dict[str, float], slots: int) -> float:
 
 def _bounded(scenario: Scenario, timing: Timing) -> Timing:
     """Limit the hub's wait for slow islands. It can still merge no faster than it serves the one with the best link."""
-    limits = [timing.interval_s * longest_stretch(scenario, island) for island in scenario.islands]
+    limits = [timing.interval_s * _longest_stretch(scenario, island) for island in scenario.islands]
     if timing.sync_period_s <= min(limits):
         return replace(timing, needed_period_s=timing.sync_period_s)
     slots = fragment_count(scenario.config.semi_sync)
@@ -268,7 +209,7 @@ def upload_rate(island: Island) -> float:
     return min(island.link.rate, island.config.transport.max_bytes_per_s or math.inf)
 
 
-def longest_stretch(scenario: Scenario, island: Island) -> float:
+def _longest_stretch(scenario: Scenario, island: Island) -> float:
     """Return the most that the hub stretches the interval for an island. It sees no transfers of workers or spools."""
     sync = scenario.config.semi_sync
     hub = scenario.config.hub
@@ -330,7 +271,7 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None, l
         if timing.sync_period_s > interval_s:
             timing = predict(_with_link_of(scenario, max(scenario.islands, key=upload_rate)))
     shortest_s = max(interval_s, timing.sync_period_s)
-    longest_s = max(interval_s * longest_stretch(scenario, island), shortest_s)
+    longest_s = max(interval_s * _longest_stretch(scenario, island), shortest_s)
 
     def paced_s(own_s: float) -> float:
         """Return the sync interval while the joiner takes ``own_s`` for the bytes of one interval's results."""
@@ -394,7 +335,8 @@ def _exchange(scenario: Scenario, slots: int) -> dict[str, float]:
     caps = [
         (cap, "transport.max_rate") for island in islands if (cap := island.config.transport.max_bytes_per_s)
     ]
-    (up_rate, up_limit), (down_rate, down_limit) = min(limits + caps), min(limits)
+    up_rate, up_limit = min(limits + caps)
+    down_rate, down_limit = min(limits)
     causes = {
         up_limit: values * moved.sent / up_rate,
         "latency": ROUND_TRIPS * 2 * max(island.link.delay_s for island in islands) * bool(moved.sent),
@@ -440,3 +382,58 @@ def _gateways(island: Island) -> int:
 
 def _mean(scenario: Scenario, values: list[float]) -> float:
     return statistics.fmean(values, [island.job.nodes * island.job.ranks for island in scenario.islands])
+
+
+@dataclass(frozen=True, slots=True)
+class Saves:
+    """An island's checkpoints. The times are per sync interval.
+
+    Attributes:
+        count: Saves per sync interval.
+        write_s: Time of writing. A save waits for the previous one, so the interval cannot be shorter.
+        blocked_s: Time in which training waits for the disk or, if it saves asynchronously, for the copy to the host.
+    """
+
+    nbytes: float = 0.0
+    count: float = 0.0
+    write_s: float = 0.0
+    blocked_s: float = 0.0
+
+
+def saves(scenario: Scenario, island: Island) -> Saves:
+    config = island.config
+    if not config.checkpoint.enable:
+        return Saves()
+    nbytes = checkpoint_size(config, scenario.parameters)
+    count = island.sync_every / config.checkpoint.interval
+    write_s = count * nbytes / scenario.save_rate
+    if config.checkpoint.async_mode == "disabled":
+        return Saves(nbytes, count, write_s, write_s)
+    shard = resources.shard_size(config, scenario.parameters, island.job.nodes * island.job.ranks)
+    return Saves(nbytes, count, write_s, count * inner_state(config, shard) / COPY_RATE)
+
+
+def load_s(scenario: Scenario, island: Island) -> float:
+    """Return the time in which a job loads and verifies its checkpoint, which is one pass at the rate of saving."""
+    return saves(scenario, island).nbytes / scenario.save_rate
+
+
+def longest_interval(scenario: Scenario) -> int:
+    """Return the largest ``checkpoint.interval`` at which every island saves within ``LONGEST_PERIOD_S``."""
+    sync = scenario.config.semi_sync
+    leading = min if sync.follows_fastest else max
+    steps = int(LONGEST_PERIOD_S / leading(island.pace.step_s for island in scenario.islands))
+    return steps // sync.sync_every * sync.sync_every or steps
+
+
+def ample_interval(scenario: Scenario) -> int:
+    """Return a ``checkpoint.interval``, as a multiple of ``sync_every``, at which no island's saves matter."""
+    fastest_s = min(scenario.compute_times)
+    steps = 1.0
+    for island in scenario.islands:
+        each = saves(scenario, island)
+        period_s = fastest_s if scenario.config.semi_sync.traits.hub_clock else island.compute_s
+        needed_s = max(HEADROOM * each.write_s, each.blocked_s / BLOCKED_SHARE)
+        steps = max(steps, island.config.checkpoint.interval * needed_s / period_s)
+    every = scenario.config.semi_sync.sync_every
+    return math.ceil(steps / every) * every

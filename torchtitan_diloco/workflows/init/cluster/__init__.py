@@ -7,8 +7,7 @@ from tempfile import TemporaryDirectory
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.sites.profiles import folders
 from torchtitan_diloco.workflows.init.cluster import contents, islands, sizing
-from torchtitan_diloco.workflows.init.cluster import planner as prediction
-from torchtitan_diloco.workflows.init.cluster.planner import Planner
+from torchtitan_diloco.workflows.init.cluster.planner import Planner, prediction_remarks
 from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 from torchtitan_diloco.workflows.init.site_folder import AT_EACH_SITE, CHAIN, PROGRAM
 
@@ -19,14 +18,8 @@ def build(recipe: Draft, inputs: Inputs) -> Draft:
         raise UserError("--wan is missing; give the links' rate and one-way delay, such as --wan 2Gbit,25ms")
     if inputs.queued and not inputs.shares:
         raise UserError("--queued: only affects the shares of the corpus; add --shares, or leave it out")
-    for option in (
-        "text",
-        "text_key",
-        "tokenizer",
-        "model",
-        "hf_config",
-        "wan",
-    ):  # these go into TOML comments
+    # These go into TOML comments.
+    for option in ("text", "text_key", "tokenizer", "model", "hf_config", "wan"):
         value = getattr(inputs, option)
         if value == "" or not "".join(value or "").isprintable():
             raise UserError(
@@ -44,7 +37,7 @@ def build(recipe: Draft, inputs: Inputs) -> Draft:
         islands.add_transport(draft, inputs, profiles)
         islands.add_islands(draft, inputs, profiles, model)
         draft = sizing.fitted_to_sites(draft, planner, inputs)
-        draft.remarks += prediction.remarks(draft, planner)
+        draft.remarks += prediction_remarks(draft, planner)
     draft.put("semi_sync.num_islands", len(profiles), "at the start; keep it when you add a site")
     downloads += contents.corpus_commands(draft, inputs)
     if closed := sorted({each.name for each in profiles if each.site.network == "closed"}):

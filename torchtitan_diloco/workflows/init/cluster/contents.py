@@ -1,6 +1,7 @@
 """Choose the model, the tokenizer and the corpus of a cluster run.
 
-The sites need the files, and this machine does not. So the steps return the commands that fetch them at a site.
+The sites need the files, and this machine does not. So the steps return the commands that fetch them at a site. In the
+paths that the user gives, ``~`` and variables such as $SCRATCH have the sites' values.
 """
 
 import glob
@@ -24,45 +25,11 @@ from torchtitan_diloco.config.tokenizer import VOCABULARY_FILES
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.init import model
-from torchtitan_diloco.workflows.init import text as tokenizer
 from torchtitan_diloco.workflows.init.cluster.sizing import LARGE_FROM
 from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 from torchtitan_diloco.workflows.init.site_folder import PROGRAM, path_argument
-from torchtitan_diloco.workflows.init.text import format_of
+from torchtitan_diloco.workflows.init.text import format_of, use_tokenizer
 from torchtitan_diloco.workflows.plan.model_size import approximate_shape, parameter_count
-
-# JOINED site_paths
-# Paths that the user gives for the sites, where ``~`` and variables such as $SCRATCH have the sites' values.
-
-
-def written(given: str) -> str:
-    """Return the path as a run's file holds it.
-
-    It stays literal if it exists here under that very name, or if a shell would do more than expand it.
-    """
-    try:
-        expand(given)
-    except UnsupportedSyntax:
-        return escape(given)
-    except Undefined:
-        pass
-    return escape(given) if os.path.exists(given) else given
-
-
-def here(given: str) -> str:
-    """Return what the path means on this machine; "" if it needs a variable or a user that is unknown here."""
-    try:
-        return expand(written(given))
-    except Undefined:
-        return ""
-
-
-def is_explicit(given: str) -> bool:
-    """Return whether the text can only be a path, and not a flavor or a name on the Hugging Face Hub."""
-    return given.startswith(("/", "~", "./", "../")) or "$" in given
-
-
-# JOINED contents
 
 RECIPE_TOKENIZER = "HuggingFaceTB/SmolLM2-135M"
 TOKENIZERS = {"llama3": "meta-llama/Llama-3.1-8B", "qwen3": "Qwen/Qwen3-8B"}
@@ -132,13 +99,13 @@ def corpus_commands(draft: Draft, inputs: Inputs) -> list[str]:
     else:
         text = f"{PUBLIC_FOLDER}/sample/10BT"
         commands.append(PUBLIC_DOWNLOAD)
-    given = path_argument(written(text), expand=True)
+    given = path_argument(_written_path(text), expand=True)
     words = [PROGRAM, "data", "prepare", "--input", given]
     words += ["--tokenizer", path_argument(draft.get("model.hf_assets_path"), expand=True)]
     words += ["--seq-len", str(draft.get("training.seq_len")), "--bos", "tokenizer"]
     if inputs.text_key != "text":
         words += ["--text-key", shlex.quote(inputs.text_key)]
-    if form := inputs.format or _local_format(here(text), inputs.text_key):
+    if form := inputs.format or _local_format(_local_path(text), inputs.text_key):
         words += ["--format", form]
     (source,) = draft.get("data.sources")
     output = double_quoted(source["path"])
@@ -163,7 +130,7 @@ def _local_format(text: str, text_key: str) -> str | None:
 def _is_folder(given: str) -> bool:
     """Return whether an option names a folder, here or at the sites."""
     is_nested = "/" in given and not re.fullmatch(HUB_NAME, given)
-    return is_explicit(given) or is_nested or os.path.exists(given)
+    return _is_explicit_path(given) or is_nested or os.path.exists(given)
 
 
 def _choose_tokenizer(draft: Draft, given: str | None, default: str) -> list[str]:
@@ -172,7 +139,7 @@ def _choose_tokenizer(draft: Draft, given: str | None, default: str) -> list[str
     name = given or default
     files = ["tokenizer.json", "tokenizer_config.json"]
     if given:
-        folder = tokenizer.use_existing(draft, name, None)
+        folder = use_tokenizer(draft, name, None)
         if name.startswith("bundled:"):
             return []
         files = [file for file in (*ASSETS, hf_config.FILE) if (folder / file).exists()]
@@ -186,13 +153,13 @@ def _choose_tokenizer(draft: Draft, given: str | None, default: str) -> list[str
 
 def _use_tokenizer_folder(draft: Draft, given: str) -> list[str]:
     """Set a tokenizer's path, and the size of the vocabulary if this machine has the tokenizer too."""
-    path = written(given)
-    local = here(given)
+    path = _written_path(given)
+    local = _local_path(given)
     if os.path.basename(path) in VOCABULARY_FILES:
         path = os.path.dirname(path) or "."
     commands = []
     if os.path.exists(local):
-        tokenizer.use_existing(draft, local, None)
+        use_tokenizer(draft, local, None)
         commands.append(_copy_here(path))
     else:
         draft.remarks.append(
@@ -212,7 +179,7 @@ def _use_repository(draft: Draft, name: str) -> list[str]:
 
 def _use_folder(draft: Draft, given: str, config_file: str | None) -> list[str]:
     """Continue the model in a folder. If only the sites have it, ``config_file`` gives its shape."""
-    path = written(given)
+    path = _written_path(given)
     if config_file:
         try:
             shape = hf_config.model_settings(Path(os.path.expanduser(config_file)))
@@ -220,7 +187,7 @@ def _use_folder(draft: Draft, given: str, config_file: str | None) -> list[str]:
             raise UserError(f"--hf-config: {error}") from error
         _continue_model(draft, shape, path)
         return []
-    local = here(given)
+    local = _local_path(given)
     if not os.path.isdir(local):
         raise UserError(
             f"--model: there is no folder {given!r} on this machine; if only the sites have it, copy its "
@@ -247,3 +214,30 @@ def _site_folder(repository: str) -> str:
 
 def _copy_here(folder: str) -> str:
     return f"# Copy the folder {folder} to the same path at the site."
+
+
+def _written_path(given: str) -> str:
+    """Return the path as a run's file holds it.
+
+    It stays literal if it exists here under that very name, or if a shell would do more than expand it.
+    """
+    try:
+        expand(given)
+    except UnsupportedSyntax:
+        return escape(given)
+    except Undefined:
+        pass  # the sites may define it
+    return escape(given) if os.path.exists(given) else given
+
+
+def _local_path(given: str) -> str:
+    """Return what the path means on this machine; "" if it needs a variable or a user that is unknown here."""
+    try:
+        return expand(_written_path(given))
+    except Undefined:
+        return ""
+
+
+def _is_explicit_path(given: str) -> bool:
+    """Return whether the text can only be a path, and not a flavor or a name on the Hugging Face Hub."""
+    return given.startswith(("/", "~", "./", "../")) or "$" in given

@@ -1,4 +1,4 @@
-"""Ask `plan` about a draft, which is not a file yet."""
+"""Ask `plan` about a draft, which is not a file yet, and report its prediction."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -17,10 +17,11 @@ from torchtitan_diloco.workflows.plan.scenario import Scenario, build_scenario
 from torchtitan_diloco.workflows.plan.storage import quota_warnings, storage
 from torchtitan_diloco.workflows.plan.timing import predict
 
-# JOINED planner
-
 SYNC_SHARE = 0.5
 """The share of a link's rate that syncs may need. A site that leaves its queue catches up with the rest."""
+
+MEASURED_ROUNDS = 100
+"""The fewest rounds with which the speed-up was measured (docs/measurements.md)."""
 
 
 class Planner:
@@ -61,15 +62,8 @@ class Planner:
         ]
 
 
-# JOINED prediction
-# Tell the user what `plan` predicts for a finished draft, and what to doubt.
-
-MEASURED_ROUNDS = 100
-"""The fewest rounds with which the speed-up was measured (docs/measurements.md)."""
-
-
-def remarks(draft: Draft, planner: Planner) -> Iterator[str]:
-    """Yield the lines. Raises UserError."""
+def prediction_remarks(draft: Draft, planner: Planner) -> Iterator[str]:
+    """Yield what `plan` predicts for a finished draft, and what is uncertain about that. Raises UserError."""
     scenario = planner.scenario(draft)
     plan = estimate(scenario)
     sync = scenario.config.semi_sync
