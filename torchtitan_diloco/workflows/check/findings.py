@@ -2,6 +2,9 @@
 
 Loading has already refused what no machine accepts. The checks here also look at this machine's files and software, so a
 `Purpose` says which of their errors prove that a command cannot succeed.
+
+A check yields findings, or plain text for a warning, or raises UserError. Probes give the rows of `preflight`, which also
+show what is in order.
 """
 
 import os
@@ -83,12 +86,6 @@ from torchtitan_diloco.workflows.plan.shares import (
     share_warnings,
     source_uses,
 )
-
-# JOINED checks
-# The checks of a loaded configuration, and of the machine that is to run it.
-#
-# A check yields findings, or plain text for a warning, or raises UserError. The probes at the end give the rows of
-# `preflight`, which also show what is in order.
 
 
 class Subject:
@@ -461,9 +458,8 @@ def places(run: Subject) -> list[Probe]:
 
 def login_node(run: Subject) -> list[Probe]:
     """Probe the site's storage, software and Slurm."""
-    from torchtitan_diloco.workflows.check.preflight.purposes import (
-        site_probes,  # slow: imports an HTTP client
-    )
+    # Slow: imports an HTTP client.
+    from torchtitan_diloco.workflows.check.preflight.purposes import site_probes
 
     assert run.job is not None
     return site_probes(run.job, run.resolved.path)
@@ -471,22 +467,18 @@ def login_node(run: Subject) -> list[Probe]:
 
 def compute_node(run: Subject) -> list[Probe]:
     """Probe this node's accelerators, memory and software."""
-    from torchtitan_diloco.workflows.check.preflight.node import (  # only `preflight` needs these
-        is_first_node,
-        node_probes,
-    )
+    # Only `preflight` needs these.
+    from torchtitan_diloco.workflows.check.preflight.node import is_first_node, node_probes
 
     return node_probes(run.config, is_first_node())
 
 
 def network(run: Subject) -> list[Probe]:
     """Probe the connections that this node of the island makes and accepts."""
+    # Slow: imports an HTTP client.
     from torchtitan_diloco.workflows.check.preflight.purposes import node_network_probes
 
     return node_network_probes(run.config, run.resolved.config)
-
-
-# JOINED findings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -509,34 +501,15 @@ class Purpose:
         return replace(self, skips=(*self.skips, *(each for each in ALL if each not in self.stops_at)))
 
 
-_FATAL_ANYWHERE = (
-    tensors,
-    raw_sources,
-    initial_weights,
-    own_code,
-)
+_FATAL_ANYWHERE = (tensors, raw_sources, initial_weights, own_code)
 _OF_DATA = (batches, conversations)
-_BEFORE_A_JOB = (
-    island_files,
-    hub_files,
-    corpus_shares,
-    corpus_options,
-    stored_run,
-    *_OF_DATA,
-)
+_BEFORE_A_JOB = (island_files, hub_files, corpus_shares, corpus_options, stored_run, *_OF_DATA)
 """The checks that are left to the command that queues or starts a job, or to the job itself."""
 
 VALIDATE = Purpose(stops_at=ALL, may_import_torch=True, may_connect=True)
 SWEEP = replace(VALIDATE, skips=(hf_export, batches))
 RUN = Purpose(
-    stops_at=(
-        *_FATAL_ANYWHERE,
-        software,
-        corpora,
-        callbacks,
-        local_islands,
-        milestone_command,
-    ),
+    stops_at=(*_FATAL_ANYWHERE, software, corpora, callbacks, local_islands, milestone_command),
     skips=(sites, slurm_job, *_BEFORE_A_JOB),
 )
 PREPARED = Purpose(stops_at=_OF_DATA).only_stopping()
@@ -573,16 +546,7 @@ COMPUTE_NODE = Purpose(
     probes=(compute_node, places, network),
 )
 TRAINER = Purpose(
-    skips=(
-        sites,
-        slurm_job,
-        *_BEFORE_A_JOB,
-        corpora,
-        callbacks,
-        branch,
-        own_code,
-        initial_weights,
-    )
+    skips=(sites, slurm_job, *_BEFORE_A_JOB, corpora, callbacks, branch, own_code, initial_weights)
 )
 """Nothing stops a job that has waited in a queue. The trainer has opened its files, and reports on a branch and
 on the user's code itself."""

@@ -1,4 +1,7 @@
-"""Check a configuration against its model. Building the model takes seconds, so the catalog is used where it suffices."""
+"""Check a configuration against its model, and whether that can be exported.
+
+Building the model takes seconds, so the catalog is used where it suffices.
+"""
 
 import json
 from collections.abc import Iterator
@@ -18,8 +21,6 @@ from torchtitan_diloco.workflows.plan.model_size import approximate_shape, known
 
 if TYPE_CHECKING:
     from torchtitan_diloco.workflows.export.model import BlankModel
-
-# JOINED model
 
 
 class ModelFacts:
@@ -100,7 +101,7 @@ class ModelFacts:
 
 def blank_model(config: RunConfig) -> "BlankModel":
     """Build a run's model on the meta device, on any machine. Raises UserError."""
-    from torchtitan_diloco.titan import cpu
+    from torchtitan_diloco.titan import cpu  # slow: imports TorchTitan
 
     cpu.install()
     from torchtitan_diloco.titan.generate_catalog import without_hardware
@@ -166,14 +167,8 @@ def _tokenizer_size(path: str) -> int:
         return 0
 
 
-# JOINED hf_export
-# Try the Hugging Face export of a run before it trains. That needs no weights.
-
-SETTING = "job.require_hf_export"
-
-
 def is_worth_importing(config: RunConfig, model: ModelFacts, is_queued: bool) -> bool:
-    """Return whether the check justifies the seconds that importing torch and ``transformers`` takes."""
+    """Return whether `export_findings` justifies the seconds that importing torch and ``transformers`` takes."""
     try:
         if (shape := model.shape()) and shape.experts:
             return True
@@ -184,7 +179,7 @@ def is_worth_importing(config: RunConfig, model: ModelFacts, is_queued: bool) ->
 
 
 def export_findings(config: RunConfig, model: ModelFacts) -> Iterator[Finding]:
-    """Yield an error if ``export --format hf`` would be refused, and other settings could prevent that."""
+    """Try ``export --format hf`` without weights. Yield an error if it is refused and other settings could prevent that."""
     try:
         blank = model.blank()
     except (UserError, ValueError, ImportError):  # other checks report it, or only compute nodes can build it
@@ -199,7 +194,7 @@ def export_findings(config: RunConfig, model: ModelFacts) -> Iterator[Finding]:
         if error.key:
             yield Finding(
                 f"{error.key}: `export --format hf` will be refused, because {error.reason}",
-                f"{error.remedy}, or set {SETTING} = false if the run needs no such export",
+                f"{error.remedy}, or set job.require_hf_export = false if the run needs no such export",
                 severity="error",
                 key=error.key,
             )

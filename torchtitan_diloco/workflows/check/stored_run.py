@@ -1,4 +1,4 @@
-"""Compare a file with the run that has begun, by the rules that a job would meet after its queue.
+"""Compare a file with the run that has begun and with its amendments, by the rules that a job would meet after its queue.
 
 The hub's state speaks for the whole run. A checkpoint speaks only for its island, because the other islands may have
 changed their settings since. What cannot be read or reached here is left to the job.
@@ -88,10 +88,20 @@ from torchtitan_diloco.store.rollbacks import newest_request, read_snapshot
 from torchtitan_diloco.workflows.check.hub_defaults import can_ask
 from torchtitan_diloco.workflows.check.model import blank_model
 
-# JOINED amended_settings
-# Compare a file with the settings that are in effect after the run's amendments.
+COUNT = "semi_sync.num_islands"
+GUIDE = "docs/guides/changes.md"
+STOP_ALL = f"run `slurm drain` at every site before you submit this file at any ({GUIDE}#other-settings)"
+_MALFORMED = (OSError, ValueError, KeyError, TypeError)
+_PARTITION = ("model.", "semi_sync.fragment", "semi_sync.module_fqns_per_fragment")
+"""Prefixes of the settings that shape the model or its fragments."""
 
-_KEYS = [key for key in AMENDABLE if key not in NOT_CONFIGURED]
+Settings = Mapping[str, Any]
+Described = Mapping[str, Any]
+"""The JSON of a hub's state, or of a checkpoint's outer state."""
+Requests = dict[str, dict[str, Any]]
+"""The changes that each requested amendment makes, by its id."""
+
+_AMENDABLE_KEYS = [key for key in AMENDABLE if key not in NOT_CONFIGURED]
 """The amendable settings that have a key in the file."""
 
 
@@ -160,7 +170,7 @@ class Amended:
             elif key == TOKENS and value > in_effect[key] and AgreedBudget.of(self._amendments).last_step:
                 yield self._spent(fact, value)
             elif self._is_edited(key, value, before):
-                yield self._refusal(fact, remedy)
+                yield self._rejected_edit(fact, remedy)
             elif any(key in each.changes for each in requested(self._amendments)):
                 yield Finding(f"{fact} from `amend`", severity="note")  # the remedy would undo that
             else:
@@ -169,7 +179,7 @@ class Amended:
             scaled = f"optimizer.lr: `amend --lr-scale` multiplies it by {in_effect[LR_SCALE]:g}"
             yield Finding(scaled, severity="note")
 
-    def _refusal(self, fact: str, remedy: str) -> Finding:
+    def _rejected_edit(self, fact: str, remedy: str) -> Finding:
         if self.may_be_behind:
             return Finding(
                 f"{fact}, unless another site has amended it and this machine has yet to learn of that",
@@ -196,7 +206,7 @@ class Amended:
 
 
 def _in_file(config: RunConfig) -> dict[str, Any]:
-    return {key: get(config, key) for key in _KEYS} | {WEIGHTS: estimated_weights(config)}
+    return {key: get(config, key) for key in _AMENDABLE_KEYS} | {WEIGHTS: estimated_weights(config)}
 
 
 def _is_same(one: Any, other: Any) -> bool:
@@ -217,22 +227,6 @@ def _option(key: str, value: Any) -> str:
     return f"--weights {_shown(value)}" if key == WEIGHTS else f"--{key} {value}"
 
 
-# JOINED stored_run
-
-COUNT = "semi_sync.num_islands"
-GUIDE = "docs/guides/changes.md"
-STOP_ALL = f"run `slurm drain` at every site before you submit this file at any ({GUIDE}#other-settings)"
-_MALFORMED = (OSError, ValueError, KeyError, TypeError)
-_PARTITION = ("model.", "semi_sync.fragment", "semi_sync.module_fqns_per_fragment")
-"""Prefixes of the settings that shape the model or its fragments."""
-
-Settings = Mapping[str, Any]
-Described = Mapping[str, Any]
-"""The JSON of a hub's state, or of a checkpoint's outer state."""
-Requests = dict[str, dict[str, Any]]
-"""The changes that each requested amendment makes, by its id."""
-
-
 def hub_state(config: RunConfig) -> dict[str, Any]:
     """Return the manifest of the state of the run's hub; nothing if that is not on this machine."""
     return stored_manifest(hub_folder(config)) if config.transport.traits.uses_hub else {}
@@ -246,7 +240,7 @@ def counts_tables(resolved: Resolved) -> bool:
 
 def initial_islands(resolved: Resolved) -> int | None:
     """Return the islands that the run began with, if the hub's state is here and the file has gained tables since."""
-    with suppress(*_MALFORMED):
+    with suppress(*_MALFORMED):  # the hub's state is elsewhere, or damaged
         count = int(hub_state(resolved.config)["terms"]["settings"][COUNT])
         if counts_tables(resolved) and count < resolved.config.semi_sync.num_islands:
             return count
@@ -291,7 +285,7 @@ def run_findings(
     with suppress(*_MALFORMED):  # the hub reports a damaged state
         if _is_of_run(hub, config):
             yield from _hub_findings(resolved, config, hub, _known_settings(config, corpora, at_site))
-    with suppress(*_MALFORMED):
+    with suppress(*_MALFORMED):  # the job reports damaged amendments
         folder, record = checkpoint or (None, ModelRecord({}))
         before = msgspec.convert(record.settings, RunConfig) if record.settings else None
         yield from _amended(config, hub, folder, corpora, marked).findings(before, resolved.path)
@@ -299,7 +293,7 @@ def run_findings(
 
 def config_in_effect(config: RunConfig) -> RunConfig:
     """Return the file with the budget and the weights in effect, as far as this machine knows the run's amendments."""
-    with suppress(UserError, *_MALFORMED):
+    with suppress(UserError, *_MALFORMED):  # without readable amendments, the file's values apply
         checkpoints = filter(None, map(resumed_checkpoint, (config, *island_configs(config))))
         folder, _ = next(checkpoints, (None, None))
         marked = _marked_requests(config)
@@ -333,10 +327,8 @@ def _amended(
         undone = {each.id for each in adopted}
         pending = {name: request for name, request in pending.items() if name not in undone}
         adopted = agreed_in(rollback.outer)
-    names = (
-        [source.name for source in _sources(config, corpora, held_out_placement(config))] if corpora else []
-    )
-    names = names if len(names) == len(config.data.sources) else []
+    sources = _sources(config, corpora, held_out_placement(config)) if corpora else []
+    names = [source.name for source in sources] if len(sources) == len(config.data.sources) else []
     may_be_behind = len(config.island_ids) > 1 and not _is_of_run(hub, config)
     return Amended(config, adopted, pending, names, may_be_behind)
 
@@ -372,16 +364,13 @@ def _shared_settings(config: RunConfig) -> dict[str, Any]:
 def _known_settings(config: RunConfig, corpora: Identities, at_site: bool) -> dict[str, Any]:
     """Return as many of the settings that the island sends to its hub as this machine can tell."""
     known = _shared_settings(config)
-    with suppress(UserError, OSError):
+    with suppress(UserError, OSError):  # other checks report a missing tokenizer
         known |= {"model.tokenizer": run_tokenizer_digest(config)} if at_site else {}
     if config.data.sources:
         known["data.shared"] = config.data.shared
-        with suppress(KeyError):
+        with suppress(KeyError):  # a source has not been identified
             known |= corpus_agreement(config, [corpora[one.path]["digest"] for one in config.data.sources])
     return known
-
-
-# ---- the hub ---------------------------------------------------------------------------------------------------------
 
 
 def _hub_findings(
@@ -390,9 +379,8 @@ def _hub_findings(
     theirs = hub["terms"]["settings"]
     mine = {**{key: value for key, value in theirs.items() if not must_agree(key)}, **known}
     if config.data.shared and len(mine.get(MANIFEST, ())) != len(config.data.sources):
-        mine[MANIFEST] = [
-            source.path for source in config.data.sources
-        ]  # they differ, whatever their digests
+        # The corpora differ, whatever their digests.
+        mine[MANIFEST] = [source.path for source in config.data.sources]
     amendments = agreed_in(hub["state"])
     changed = differences(mine, theirs, amended(amendments))
     if COUNT in changed and counts_tables(resolved):
@@ -422,9 +410,6 @@ def _added_table(was: int, now: int) -> Finding:
         f"write num_islands = {was} under [semi_sync], which stays the same when a site joins or retires ({GUIDE})",
         severity="error",
     )
-
-
-# ---- the island's checkpoint -----------------------------------------------------------------------------------------
 
 
 def _checkpoint_findings(
@@ -503,7 +488,7 @@ def _require_same_layout(
     model = None
     if any(key.startswith(_PARTITION) for key in changed):
         model = blank_model(config)
-        from torchtitan_diloco.titan.model.identity import architecture
+        from torchtitan_diloco.titan.model.identity import architecture  # slow: imports TorchTitan
 
         require_same_model(record.identity, architecture(model.spec), folder)
     if "own" not in description:
@@ -517,7 +502,7 @@ def _require_same_layout(
         has_budget=bool(config.training.tokens),
     )
     if model and not config.model.freeze:  # only the job knows whether frozen parameters are exchanged
-        from torchtitan_diloco.outer.fragments import fingerprint
+        from torchtitan_diloco.outer.fragments import fingerprint  # slow: imports torch
         from torchtitan_diloco.semi_sync.partition import partition
 
         fragments = partition(sync, model.specs)

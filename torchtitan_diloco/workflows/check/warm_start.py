@@ -1,4 +1,8 @@
-"""Say what a run keeps of its initial weights, and what it drops, before a job waits in a queue."""
+"""Say what a run keeps of its initial weights, and what it drops, before a job waits in a queue.
+
+The tensors that a Llama or Qwen3 needs are listed without building the model. A branch is also compared with the run that
+it starts from: the model as the job will, and the learning rate.
+"""
 
 import math
 import os
@@ -19,7 +23,7 @@ from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
-from torchtitan_diloco.outer.spec import identity_in
+from torchtitan_diloco.outer.spec import Identity, identity_in
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.store.commit_marker import read_marker
 from torchtitan_diloco.store.folder import StepPaths
@@ -46,132 +50,12 @@ from torchtitan_diloco.titan.hf.initial_weights import require_own_config, saved
 from torchtitan_diloco.workflows.check.model import blank_model
 from torchtitan_diloco.workflows.plan.model_size import known_shape, tensor_shapes
 
-# JOINED branch
-# Compare a branch with the run that it starts from: the model as the job will, and the learning rate.
+_STATES = {"optimizer": "the optimizer's state", "train_state": "the step"}
+"""What a checkpoint can give besides the weights. ``data.reading.branches`` reports on the data position."""
+_KEEP_LAYERS = "raise model.n_layers to keep all of them"
 
 LARGE_JUMP = 3.0
 """A first learning rate above this many times the origin's last one gets a note."""
-
-
-def model_changes(config: RunConfig, point: BranchPoint, record: ModelRecord | None) -> str:
-    """Return the intended changes of the model, or "". Raises UserError for those that the job would refuse.
-
-    Building the model takes seconds, so that needs a setting or a file of the tokenizer to differ.
-    """
-    trained = record.identity if record else identity_in(point.hub_settings)
-    if not trained or ("training.chat_encoding" not in trained and _is_unchanged(config, point)):
-        return ""
-    try:
-        spec = blank_model(config).spec
-    except UserError:  # another check reports why, or only the compute nodes can build the model
-        return ""
-    from torchtitan_diloco.titan.checkpoint.model_check import check_branch
-    from torchtitan_diloco.titan.model.identity import (
-        architecture,  # imports TorchTitan, so it must come second
-    )
-
-    # What this machine cannot tell is taken to be as in the origin, and is left to the job.
-    now = {**trained, **architecture(spec), **_tokenizer_identity(config)}
-    allowed = [name for name in config.checkpoint.allow_changes if name in now or name.startswith("model.")]
-    try:
-        return check_branch(now, point, chosen_rope(config.model), allowed)
-    except UserError as error:
-        if not is_user_base(config.job.base):
-            raise
-        raise Unchecked(str(error)) from error  # the user's function may depend on the job's environment
-
-
-def _is_unchanged(config: RunConfig, point: BranchPoint) -> bool:
-    """Return whether the origin has this file's [model] and tokenizer files, and nothing else can change the model."""
-    from torchtitan_diloco.data.preparing.tokenizer import read_tokenizer_files
-
-    if config.checkpoint.allow_changes or is_user_base(config.job.base):
-        return False
-    with suppress(UserError):
-        record = ModelRecord.read(point.stored.folder, point.stored.files, SETTING)
-        if record is None or record.settings.get("job", {}).get("base") != config.job.base:
-            return False
-        ignored = dict.fromkeys(("hf_assets_path", "flavor_version"))
-        files = read_tokenizer_files(tokenizer_folder(config.model.hf_assets_path))
-        has_same_settings = record.settings["model"] | ignored == as_data(config.model) | ignored
-        return bool(has_same_settings) and files == record.tokenizer
-    return False
-
-
-def _tokenizer_identity(config: RunConfig) -> Mapping[str, Any]:
-    from torchtitan_diloco.data.reading.chat import chat_file
-    from torchtitan_diloco.workflows.export.model import tokenizer_of
-
-    if own_tokenizer(config):
-        return {}
-    found = tokenizer_of(config)
-    if config.data.sources or chat_file(config.training) is None:
-        found.pop("tokenizer.chat_template", None)
-    else:
-        found["training.chat_encoding"] = config.training.chat_encoding
-    return found
-
-
-def rate_jump(config: RunConfig, point: BranchPoint, keeps_step: bool) -> Iterator[Finding]:
-    """Note a first learning rate far above the origin's last one. Records from before 0.6.0 lack the run's schedule."""
-    settings = point.settings()
-    if (
-        "lr_scheduler" not in settings
-        or is_user_base(config.job.base)
-        or is_user_base(settings["job"]["base"])
-    ):
-        return  # the user's function may bring its own schedule
-    own = {name: as_data(getattr(config, name)) for name in ("optimizer", "lr_scheduler", "training")}
-    if not (step := point.progress(_saved_step(point))):
-        return  # an export does not record its step
-    tokens = point.merged_tokens()
-    last = _rate(settings, max(0.0, _position(settings, step, tokens, point.budget()) - 1))
-    first = _rate(own, _position(own, step, tokens) if keeps_step else 0)
-    scale = point.amended().get(LR_SCALE, (1.0, 1.0))[1]
-    last *= scale
-    if (
-        keeps_step
-        and config.checkpoint.initial_load_amendments
-        and config.optimizer.lr == settings["optimizer"]["lr"]
-    ):
-        first *= scale
-    if first > LARGE_JUMP * last and (keeps_step or config.lr_scheduler.warmup_steps <= 1):
-        yield Finding(
-            f"{SETTING}: the learning rate jumps from {last:.2g} in the origin's last step to {first:.2g} in the "
-            "branch's first step",
-            "if that is not intended, branch from before the decay, or lower optimizer.lr, or warm up again from step 0",
-            severity="note",
-        )
-
-
-def _saved_step(point: BranchPoint) -> int:
-    stored = point.stored
-    return read_marker(stored.folder).step if StepPaths(stored.folder).commit_marker.exists() else 0
-
-
-def _position(settings: Mapping[str, Any], step: int, tokens: int | None, budget: int | None = None) -> float:
-    """Return the position in the schedule, which follows the merged tokens if there is a budget."""
-    training = settings["training"]
-    budget = budget or training.get("tokens")
-    return float(training["steps"] * tokens / budget if budget and tokens else step)
-
-
-def _rate(settings: Mapping[str, Any], position: float) -> float:
-    """Return the rate after ``position`` steps of TorchTitan's warm-up, stable and decay phases, to within one step."""
-    schedule = settings["lr_scheduler"]
-    end = schedule.get("total_steps") or settings["training"]["steps"]
-    warmup = min(schedule["warmup_steps"], end)
-    ratio = schedule.get("decay_ratio")
-    start = max(warmup, 0 if ratio is None else end * (1 - ratio))
-    share = min(1.0, max(0.0, position - start) / (end - start)) if end > start else 0.0
-    shapes = {"sqrt": 1 - math.sqrt(share), "cosine": (1 + math.cos(math.pi * share)) / 2}
-    least = schedule["min_lr_factor"]
-    decayed = least + (1 - least) * shapes.get(schedule.get("decay_type"), 1 - share)
-    return float(settings["optimizer"]["lr"] * ((position + 1) / warmup if position < warmup else decayed))
-
-
-# JOINED expected_tensors
-# List the tensors that the initial weights of a Llama or Qwen3 must hold, without building the model.
 
 _HF_NAMES = {
     "tok_embeddings": "model.embed_tokens",
@@ -195,43 +79,6 @@ _HF_NAMES = {
 }
 """The names that TorchTitan's adapters give, which take seconds to import."""
 _LAYER = re.compile(r"^layers\.\d+\.")
-
-
-def titan_tensors(shape: Shape) -> Shapes:
-    """Return the shapes of the parameters in the state dict of TorchTitan 0.3."""
-    tensors: dict[str, tuple[int, ...]] = {}
-    heads = {"wq": shape.n_heads, "wk": shape.n_kv_heads, "wv": shape.n_kv_heads}
-    for name, size in tensor_shapes(shape):
-        if ".wqkv." in name:
-            tensors |= {
-                name.replace("wqkv", part): (n * shape.head_dim, shape.dim) for part, n in heads.items()
-            }
-        else:
-            tensors[name] = size
-    return tensors | {HEAD: tensors[EMBEDDING]}
-
-
-def hf_tensors(shape: Shape) -> Shapes:
-    """Return the shapes of the parameters as transformers saves them."""
-    tensors: dict[str, tuple[int, ...]] = {}
-    for name, size in titan_tensors(shape).items():
-        layer = _LAYER.match(name)
-        prefix = f"model.{layer[0]}" if layer else ""
-        module = _HF_NAMES[_LAYER.sub("", name).removesuffix(".weight")]
-        if "{}" in module:
-            tensors |= {
-                f"{prefix}{module.format(expert)}.weight": size[1:] for expert in range(shape.experts)
-            }
-        elif not (name == HEAD and shape.tie_embeddings):
-            tensors[f"{prefix}{module}.weight"] = size
-    return tensors
-
-
-# JOINED warm_start
-
-_STATES = {"optimizer": "the optimizer's state", "train_state": "the step"}
-"""What a checkpoint can give besides the weights. ``data.reading.branches`` reports on the data position."""
-_KEEP_LAYERS = "raise model.n_layers to keep all of them"
 
 
 def warm_start_findings(
@@ -305,7 +152,7 @@ def _checkpoint_findings(config: RunConfig, shape: Shape | None, folder: Path) -
     record = ModelRecord.read(folder, {}, SETTING, tokenizer=False)
     point = BranchPoint.read(folder)
     is_loaded = not point.anchors_only
-    if changes := model_changes(config, point, record):
+    if changes := _model_changes(config, point, record):
         yield Finding(f"{SETTING}: {changes}", severity="note")
     if is_loaded and not record:
         yield from _plain_findings(config, folder)
@@ -326,7 +173,7 @@ def _checkpoint_findings(config: RunConfig, shape: Shape | None, folder: Path) -
             f"{SETTING}: the checkpoint holds the state of another optimizer, so {config.optimizer.name} starts fresh",
             "to keep that state, use the earlier run's optimizer.name",
         )
-    yield from rate_jump(config, point, keeps_step="train_state" in kept)
+    yield from _rate_jump(config, point, keeps_step="train_state" in kept)
     yield _summary(config, kept)
 
 
@@ -360,3 +207,149 @@ def _summary(config: RunConfig, kept: set[str]) -> Finding:
         f"{SETTING}: the run takes over the weights{taken}{but}. It trains with optimizer.lr = {config.optimizer.lr:g}",
         severity="note",
     )
+
+
+def _model_changes(config: RunConfig, point: BranchPoint, record: ModelRecord | None) -> str:
+    """Return the intended changes of the model, or "". Raises UserError for those that the job would refuse.
+
+    Building the model takes seconds, so that needs a setting or a file of the tokenizer to differ.
+    """
+    trained = record.identity if record else identity_in(point.hub_settings)
+    if not trained or ("training.chat_encoding" not in trained and _is_unchanged(config, point)):
+        return ""
+    try:
+        spec = blank_model(config).spec
+    except UserError:  # another check reports why, or only the compute nodes can build the model
+        return ""
+    # These import TorchTitan, so they come after `blank_model`.
+    from torchtitan_diloco.titan.checkpoint.model_check import check_branch
+    from torchtitan_diloco.titan.model.identity import architecture
+
+    # What this machine cannot tell is taken to be as in the origin, and is left to the job.
+    now = {**trained, **architecture(spec), **_tokenizer_identity(config)}
+    allowed = [name for name in config.checkpoint.allow_changes if name in now or name.startswith("model.")]
+    try:
+        return check_branch(now, point, chosen_rope(config.model), allowed)
+    except UserError as error:
+        if not is_user_base(config.job.base):
+            raise
+        raise Unchecked(str(error)) from error  # the user's function may depend on the job's environment
+
+
+def _is_unchanged(config: RunConfig, point: BranchPoint) -> bool:
+    """Return whether the origin has this file's [model] and tokenizer files, and nothing else can change the model."""
+    from torchtitan_diloco.data.preparing.tokenizer import read_tokenizer_files
+
+    if config.checkpoint.allow_changes or is_user_base(config.job.base):
+        return False
+    with suppress(UserError):  # an unreadable record or tokenizer counts as changed
+        record = ModelRecord.read(point.stored.folder, point.stored.files, SETTING)
+        if record is None or record.settings.get("job", {}).get("base") != config.job.base:
+            return False
+        ignored = dict.fromkeys(("hf_assets_path", "flavor_version"))
+        files = read_tokenizer_files(tokenizer_folder(config.model.hf_assets_path))
+        has_same_settings = record.settings["model"] | ignored == as_data(config.model) | ignored
+        return bool(has_same_settings) and files == record.tokenizer
+    return False
+
+
+def _tokenizer_identity(config: RunConfig) -> Identity:
+    from torchtitan_diloco.data.reading.chat import chat_file
+    from torchtitan_diloco.workflows.export.model import tokenizer_of
+
+    if own_tokenizer(config):
+        return {}
+    found = tokenizer_of(config)
+    if config.data.sources or chat_file(config.training) is None:
+        found.pop("tokenizer.chat_template", None)
+    else:
+        found["training.chat_encoding"] = config.training.chat_encoding
+    return found
+
+
+def _rate_jump(config: RunConfig, point: BranchPoint, keeps_step: bool) -> Iterator[Finding]:
+    """Note a first learning rate far above the origin's last one. Records from before 0.6.0 lack the run's schedule."""
+    settings = point.settings()
+    if (
+        "lr_scheduler" not in settings
+        or is_user_base(config.job.base)
+        or is_user_base(settings["job"]["base"])
+    ):
+        return  # the user's function may bring its own schedule
+    own = {name: as_data(getattr(config, name)) for name in ("optimizer", "lr_scheduler", "training")}
+    if not (step := point.progress(_saved_step(point))):
+        return  # an export does not record its step
+    tokens = point.merged_tokens()
+    last = _rate(settings, max(0.0, _position(settings, step, tokens, point.budget()) - 1))
+    first = _rate(own, _position(own, step, tokens) if keeps_step else 0)
+    scale = point.amended().get(LR_SCALE, (1.0, 1.0))[1]
+    last *= scale
+    if (
+        keeps_step
+        and config.checkpoint.initial_load_amendments
+        and config.optimizer.lr == settings["optimizer"]["lr"]
+    ):
+        first *= scale
+    if first > LARGE_JUMP * last and (keeps_step or config.lr_scheduler.warmup_steps <= 1):
+        yield Finding(
+            f"{SETTING}: the learning rate jumps from {last:.2g} in the origin's last step to {first:.2g} in the "
+            "branch's first step",
+            "if that is not intended, branch from before the decay, or lower optimizer.lr, or warm up again from step 0",
+            severity="note",
+        )
+
+
+def _saved_step(point: BranchPoint) -> int:
+    stored = point.stored
+    return read_marker(stored.folder).step if StepPaths(stored.folder).commit_marker.exists() else 0
+
+
+def _position(settings: Mapping[str, Any], step: int, tokens: int | None, budget: int | None = None) -> float:
+    """Return the position in the schedule, which follows the merged tokens if there is a budget."""
+    training = settings["training"]
+    budget = budget or training.get("tokens")
+    return float(training["steps"] * tokens / budget if budget and tokens else step)
+
+
+def _rate(settings: Mapping[str, Any], position: float) -> float:
+    """Return the rate after ``position`` steps of TorchTitan's warm-up, stable and decay phases, to within one step."""
+    schedule = settings["lr_scheduler"]
+    end = schedule.get("total_steps") or settings["training"]["steps"]
+    warmup = min(schedule["warmup_steps"], end)
+    ratio = schedule.get("decay_ratio")
+    start = max(warmup, 0 if ratio is None else end * (1 - ratio))
+    share = min(1.0, max(0.0, position - start) / (end - start)) if end > start else 0.0
+    shapes = {"sqrt": 1 - math.sqrt(share), "cosine": (1 + math.cos(math.pi * share)) / 2}
+    least = schedule["min_lr_factor"]
+    decayed = least + (1 - least) * shapes.get(schedule.get("decay_type"), 1 - share)
+    return float(settings["optimizer"]["lr"] * ((position + 1) / warmup if position < warmup else decayed))
+
+
+def titan_tensors(shape: Shape) -> Shapes:
+    """Return the shapes of the parameters in the state dict of TorchTitan 0.3."""
+    tensors: dict[str, tuple[int, ...]] = {}
+    heads = {"wq": shape.n_heads, "wk": shape.n_kv_heads, "wv": shape.n_kv_heads}
+    for name, size in tensor_shapes(shape):
+        if ".wqkv." in name:
+            tensors |= {
+                name.replace("wqkv", part): (n * shape.head_dim, shape.dim) for part, n in heads.items()
+            }
+        else:
+            tensors[name] = size
+    return tensors | {HEAD: tensors[EMBEDDING]}
+
+
+def hf_tensors(shape: Shape) -> Shapes:
+    """Return the shapes of the parameters as transformers saves them."""
+    tensors: dict[str, tuple[int, ...]] = {}
+    for name, size in titan_tensors(shape).items():
+        layer = _LAYER.match(name)
+        prefix = f"model.{layer[0]}" if layer else ""
+        module = _HF_NAMES[_LAYER.sub("", name).removesuffix(".weight")]
+        if "{}" in module:
+            tensors |= {
+                f"{prefix}{module.format(expert)}.weight": size[1:] for expert in range(shape.experts)
+            }
+        elif not (name == HEAD and shape.tie_embeddings):
+            tensors[f"{prefix}{module}.weight"] = size
+    return tensors

@@ -90,7 +90,7 @@ def shares(scenario: Scenario) -> list[Share]:
 def estimated_shares(config: RunConfig, file: Path | None) -> list[Share]:
     """Return ``shares`` for the step times that `plan` assumes, or for equal ones if a site's speed is unknown."""
     for step_s in ((), (1.0,)) if config.islands else ():
-        with suppress(UserError):
+        with suppress(UserError):  # a site's profile or speed is unknown
             return shares(build_scenario(config, [parse_link("1Gbit")], near=file, step_s=step_s))
     return []
 

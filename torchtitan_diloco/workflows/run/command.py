@@ -1,4 +1,4 @@
-"""The command line and the environment of one island's trainer on this machine."""
+"""The command line, the environment and the GPUs of each island's trainer on this machine."""
 
 import os
 import subprocess
@@ -13,8 +13,6 @@ from torchtitan_diloco.island.accelerator import NO_DEVICES
 from torchtitan_diloco.store.events import INCARNATION, TOGETHER
 from torchtitan_diloco.util.process import LAUNCHER_PID
 
-# JOINED command
-
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 TORCHRUN = "torchtitan_diloco.workflows.run.torchrun"
 BACKEND = "loopback"
@@ -22,6 +20,9 @@ BACKEND = "loopback"
 
 # TORCHFT_* overrides TorchFT's arguments and PET_* sets torchrun options. Remove them so that each setting has one source.
 _REMOVED_PREFIXES = ("TORCHFT_", "PET_", "TORCHELASTIC_")
+
+DEVICE_FILES = (Path("/dev/nvidiactl"), Path("/dev/kfd"), Path("/dev/dxg"))
+"""NVIDIA, AMD and WSL. Without any of them there is no need to import torch."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,13 +79,6 @@ def trainer_environment(
     return environment
 
 
-# JOINED devices
-# Divide this machine's GPUs among local islands.
-
-DEVICE_FILES = (Path("/dev/nvidiactl"), Path("/dev/kfd"), Path("/dev/dxg"))
-"""NVIDIA, AMD and WSL. Without any of them there is no need to import torch."""
-
-
 @dataclass(frozen=True, slots=True)
 class Gpus:
     """GPU indices or UUIDs, and the environment variables that select among them."""
@@ -136,7 +130,7 @@ def divide(gpus: Gpus, ranks: Mapping[int, int], *, may_share: bool = True) -> d
 
 
 def describe(shares: Mapping[int, Gpus]) -> str:
-    """Return a line for the user; "" on a CPU."""
+    """Return a line that names each island's GPUs; "" on a CPU."""
     names = [name for share in shares.values() for name in share.names]
     listed = "; ".join(f"island {island} on {','.join(share.names)}" for island, share in shares.items())
     shared = " (islands share GPUs and their memory)" if len(set(names)) < len(names) else ""

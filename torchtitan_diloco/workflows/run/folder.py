@@ -1,4 +1,4 @@
-"""The run folder: locking, detection of a previous run, config.toml and run.json."""
+"""The run folder: its lock, config.toml and run.json, and whether to resume, move aside or reject a previous run in it."""
 
 import hashlib
 import importlib.metadata
@@ -34,10 +34,8 @@ from torchtitan_diloco.util.versions import torchft_version
 
 logger = logging.getLogger(__name__)
 
-# JOINED folder
-
-# Minimum disk space for the metadata, logs and events of a run's first minutes.
 _PROBE_BYTES = 1 << 20
+"""Minimum disk space for the metadata, logs and events of a run's first minutes."""
 _TAKING_PART = frozenset({"join", "inner", "round", "drain", "end"})
 """The events of an island that has accepted its settings."""
 
@@ -112,7 +110,8 @@ class RunFolder:
         """
         states: dict[int, str] = {}
         amended: set[str] = set()
-        begun, budgets = False, []
+        begun = False
+        budgets = []
         for number, island in self._paths.island_folders().items():
             state = read_state(island)
             states[number] = state.state if state else ""
@@ -120,7 +119,8 @@ class RunFolder:
             begun |= any(island.rglob(f"*{ANY_STEP}")) or figures.step > 0  # incomplete checkpoints count too
             amended |= figures.amended
             budgets += [figures.budget[::-1]] if figures.budget else []
-        config, budget = self._paths.config, max(budgets)[1] if budgets else None
+        config = self._paths.config
+        budget = max(budgets)[1] if budgets else None
         try:
             run = json.loads(self._paths.launch_record.read_text(encoding="utf-8"))
             data = DataIdentity(manifests=list(run["digests"]["data"]), tokenizer=run["digests"]["tokenizer"])
@@ -131,10 +131,10 @@ class RunFolder:
             if not states and not config.exists():
                 return None
         except (ValueError, KeyError, TypeError):
-            pass
+            pass  # a damaged record counts as a lost one
         if begun:
             return PreviousRun(
-                str(uuid.uuid4()), utc(self._now()), config, None, states, begun, frozenset(amended), budget
+                str(uuid.uuid4()), _utc(self._now()), config, None, states, begun, frozenset(amended), budget
             )
         raise UserError(
             f"{self.path} (job.dump_folder/job.name) holds islands but no readable "
@@ -194,7 +194,7 @@ class RunFolder:
         try:
             yield
         except UserError:
-            with suppress(OSError):  # the refusal is what the user needs to see
+            with suppress(OSError):  # the islands' error is what the user needs to see
                 if not any(e["event"] in _TAKING_PART and e["t"] >= began for e in run_events(self.path)):
                     for path, content in files.items():
                         write_whole(path, [content])
@@ -270,7 +270,7 @@ def run_record(
     now: float,
 ) -> dict[str, Any]:
     """The content of run.json; `run_id` and `created` are those of `earlier` where a run is continued."""
-    stamp = utc(now)
+    stamp = _utc(now)
     return {
         "run_id": earlier.run_id if earlier else str(uuid.uuid4()),
         "name": name,
@@ -292,7 +292,7 @@ def run_record(
     }
 
 
-def utc(t: float) -> str:
+def _utc(t: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(t))
 
 
@@ -301,10 +301,6 @@ def _version(package: str) -> str | None:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
         return None
-
-
-# JOINED resume
-# Decide whether to resume, move aside or reject a previous run in the run folder.
 
 
 class Plan(Enum):
@@ -354,13 +350,15 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool, unstored: Colle
     try:
         before = load_config(earlier.config_file, needs_plugins=False).config
     except UserError:  # corrupt file; the islands still compare their shared settings
-        before, lost = config, f"{lost}; {RunPaths.config} cannot be read, so the current settings apply"
+        before = config
+        lost += f"; {RunPaths.config} cannot be read, so the current settings apply"
     # Judge completion by the previous island count.
     islands, now = before.semi_sync.num_islands, config.semi_sync.num_islands
     unfinished = earlier.unfinished(islands)
     requested = any(has_pending_request(folder.path / island_name(i)) for i in range(islands))
     goes_back = config.checkpoint.load_step >= 0 or requested
-    spent, tokens = earlier.budget or before.training.tokens, config.training.tokens
+    spent = earlier.budget or before.training.tokens
+    tokens = config.training.tokens
     if spent and (cooldown := config.training.cooldown_tokens) and before.training.cooldown_tokens:
         tokens = Count(spent + cooldown - before.training.cooldown_tokens)
     goes_on = (

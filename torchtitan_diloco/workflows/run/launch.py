@@ -80,73 +80,12 @@ from torchtitan_diloco.workflows.run.supervisor import (
     sweep,
 )
 
-# JOINED alerts
-# Push the alerts of a local run.
-
-CHECK_S = 2.0
-START_S = 300.0
-"""Longest wait for all islands to start. Until then, the folder may show the events of an earlier `run`."""
-
-
-class LocalAlerts:
-    """Follows the run in ``folder``. ``tell`` prints a warning, on the thread that calls ``refresh`` and ``close``."""
-
-    def __init__(
-        self, config: RunConfig, folder: Path, islands: Sequence[Island], tell: Callable[[str], None]
-    ) -> None:
-        self._run, self._islands, self._tell = EventFolder(folder), islands, tell
-        self._warnings: SimpleQueue[str] = SimpleQueue()
-        self._push = AlertPush(config.alerts, config.job.name, RunPaths(folder).alerts, self._warnings.put)
-        self._began = self._checked = time.monotonic()
-        self._has_started = self._has_finished = False
-
-    def refresh(self) -> None:
-        now = time.monotonic()
-        self._has_started |= now - self._began > START_S or all(
-            island.phase is not Phase.STARTING for island in self._islands
-        )
-        if self._has_started and now - self._checked >= CHECK_S:
-            self._checked = now
-            self._observe()
-        self._show_warnings()
-
-    def close(self) -> None:
-        """Send the last messages, after all islands have exited."""
-        if self._has_started or all(island.phase is Phase.DONE for island in self._islands):
-            self._observe()
-        if not self._has_finished and any(island.phase is not Phase.DONE for island in self._islands):
-            self._push.stopped(f"`run` has exited; {'; '.join(map(_describe, self._islands))}")
-        self._push.close()
-        self._show_warnings()
-
-    def _observe(self) -> None:
-        with suppress(UserError):  # no island has written an event yet
-            run = self._run.read()
-            self._has_finished = is_finished(run)
-            # An island that has used up its restarts has written nothing about that.
-            reported = {number for number, one in run.summaries().items() if one.state == "failed"}
-            failed = [
-                one for one in self._islands if one.phase is Phase.FAILED and one.number not in reported
-            ]
-            self._push.observe(run, [Alert("failed", _describe(one), one.number) for one in failed])
-
-    def _show_warnings(self) -> None:
-        while not self._warnings.empty():
-            self._tell(f"warning: {self._warnings.get()}")
-
-
-def _describe(island: Island) -> str:
-    verb = {Phase.DONE: "is done", Phase.FAILED: "has failed", Phase.FATAL: "has failed"}.get(
-        island.phase, "has stopped"
-    )
-    reason = f" ({island.reason})" if island.reason else ""
-    return f"island {island.number} {verb} at step {island.figures.step:,}{reason}"
-
-
-# JOINED launch
-
 DEVICE_DEFAULTS = ("training.mixed_precision_param", "compile.enable")
 """Settings that the trainer adapts to the device unless the user sets them."""
+
+ALERT_CHECK_S = 2.0
+ALERT_START_S = 300.0
+"""The longest that alerts wait for all islands to start. Until then, the folder may show an earlier `run`'s events."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -257,9 +196,9 @@ def launch(request: Request, edges: Dependencies) -> int:
     stop.check()
     findings.require_no_errors(request.check(findings.RUN.only_stopping()))
     gpus = divide(visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl")
-    meeting = rendezvous_of(config)
-    if meeting is not None:
-        meeting.check()
+    rendezvous = rendezvous_of(config)
+    if rendezvous is not None:
+        rendezvous.check()
         fall_back_to(config.job.dump_folder)
     folder = RunFolder(Path(config.job.dump_folder) / config.job.name)
     try:
@@ -338,14 +277,14 @@ def _config_text(request: Request) -> str:
 
 def _prepare_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
     """Set aside an earlier run's hub state outside the run folder, and return a message for the user."""
-    meeting = rendezvous_of(config)
-    if meeting is None or meeting.name != "hub":
+    rendezvous = rendezvous_of(config)
+    if rendezvous is None or rendezvous.name != "hub":
         return ""
-    if meeting.address:
+    if rendezvous.address:
         if decision.plan is not Plan.ASIDE:
             return ""
         return (
-            f"the hub at {meeting.address} (transport.urls) knows the run by its name, {config.job.name}: if the hub "
+            f"the hub at {rendezvous.address} (transport.urls) knows the run by its name, {config.job.name}: if the hub "
             "still has the earlier run's state, this run resumes from that state; give another --job.name, or start "
             "the hub with an empty hub.dir"
         )
@@ -358,14 +297,15 @@ def _supervise(
 ) -> int:
     config, console, companion = request.config, edges.console, edges.companion
     adopt_orphans()
-    server, address = None, ""
-    meeting = rendezvous_of(config)
-    if meeting is not None:
-        address = meeting.address
+    server = None
+    address = ""
+    rendezvous = rendezvous_of(config)
+    if rendezvous is not None:
+        address = rendezvous.address
         if not address:
-            server = LocalServer(folder, meeting.kind(folder), (RUN_ID, run_id))
+            server = LocalServer(folder, rendezvous.kind(folder), (RUN_ID, run_id))
             address = server.address
-        elif meeting.name == "hub":
+        elif rendezvous.name == "hub":
             run_id = config.job.name  # an external hub identifies the run by name
 
     # The islands of a local server share the account's token, whatever the file names for the clusters.
@@ -379,7 +319,7 @@ def _supervise(
             incarnation=island.incarnation,
             run_id=run_id,
             config_file=RunPaths(folder).config,
-            meeting=(f"--{meeting.setting}", own, *token) if meeting is not None else (),
+            meeting=(f"--{rendezvous.setting}", own, *token) if rendezvous is not None else (),
             together=server is not None,
         )
         environment = trainer_environment(
@@ -396,9 +336,8 @@ def _supervise(
         )
 
     islands = [_island(config, i, ranks, folder / island_name(i)) for i, ranks in request.ranks.items()]
-    header = (
-        f"run folder {folder} | {f'{meeting.name} {address}' if meeting is not None else 'no Lighthouse'}"
-    )
+    served_by = f"{rendezvous.name} {address}" if rendezvous is not None else "no Lighthouse"
+    header = f"run folder {folder} | {served_by}"
     # The hub stops with the islands, so this process runs the hub's milestones.command.
     has_milestones = server is not None and config.hub_holds_model and config.milestones.command
     place = HubPaths(hub_folder(config)).milestones
@@ -498,3 +437,58 @@ def _exit_code(supervisor: Supervisor, *, equal: bool) -> int:
     lost = any(island.lost for island in supervisor.islands)
     saved = any(island.saved is not None for island in supervisor.islands)
     return EXIT_FAILED if lost and not saved else EXIT_RESUMABLE
+
+
+class LocalAlerts:
+    """Pushes the alerts of the run in ``folder``. ``tell`` prints a warning on the thread of `refresh` and `close`."""
+
+    def __init__(
+        self, config: RunConfig, folder: Path, islands: Sequence[Island], tell: Callable[[str], None]
+    ) -> None:
+        self._run = EventFolder(folder)
+        self._islands = islands
+        self._tell = tell
+        self._warnings: SimpleQueue[str] = SimpleQueue()
+        self._push = AlertPush(config.alerts, config.job.name, RunPaths(folder).alerts, self._warnings.put)
+        self._began = self._checked = time.monotonic()
+        self._has_started = self._has_finished = False
+
+    def refresh(self) -> None:
+        now = time.monotonic()
+        is_starting = any(island.phase is Phase.STARTING for island in self._islands)
+        self._has_started |= now - self._began > ALERT_START_S or not is_starting
+        if self._has_started and now - self._checked >= ALERT_CHECK_S:
+            self._checked = now
+            self._observe()
+        self._show_warnings()
+
+    def close(self) -> None:
+        """Send the last messages, after all islands have exited."""
+        if self._has_started or all(island.phase is Phase.DONE for island in self._islands):
+            self._observe()
+        if not self._has_finished and any(island.phase is not Phase.DONE for island in self._islands):
+            self._push.stopped(f"`run` has exited; {'; '.join(map(_stop_message, self._islands))}")
+        self._push.close()
+        self._show_warnings()
+
+    def _observe(self) -> None:
+        with suppress(UserError):  # no island has written an event yet
+            run = self._run.read()
+            self._has_finished = is_finished(run)
+            # An island that has used up its restarts has written nothing about that.
+            reported = {number for number, one in run.summaries().items() if one.state == "failed"}
+            failed = [
+                one for one in self._islands if one.phase is Phase.FAILED and one.number not in reported
+            ]
+            self._push.observe(run, [Alert("failed", _stop_message(one), one.number) for one in failed])
+
+    def _show_warnings(self) -> None:
+        while not self._warnings.empty():
+            self._tell(f"warning: {self._warnings.get()}")
+
+
+def _stop_message(island: Island) -> str:
+    verbs = {Phase.DONE: "is done", Phase.FAILED: "has failed", Phase.FATAL: "has failed"}
+    verb = verbs.get(island.phase, "has stopped")
+    reason = f" ({island.reason})" if island.reason else ""
+    return f"island {island.number} {verb} at step {island.figures.step:,}{reason}"

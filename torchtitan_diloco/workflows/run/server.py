@@ -1,4 +1,4 @@
-"""Run a Lighthouse or hub for a local run, as a child process on a free port."""
+"""Select the rendezvous server of a local run (Lighthouse, hub or none), and run it as a child process on a free port."""
 
 import importlib.util
 import os
@@ -15,8 +15,6 @@ from torchtitan_diloco.net.reachability import host_and_port, why_unreachable
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.util.process import LAUNCHER_PID
 from torchtitan_diloco.workflows.run.supervisor import LoggedChild
-
-# JOINED server
 
 START_WAIT_S = 60.0
 STOP_WAIT_S = 20.0
@@ -47,6 +45,99 @@ class Kind:
     first_options: Sequence[str] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Rendezvous:
+    """A run's rendezvous server.
+
+    Attributes:
+        setting: Configuration key of the address.
+        address: Server address, or "" if `run` starts a server of ``kind``.
+        check: Raises UserError if the server cannot be started or reached.
+    """
+
+    name: str
+    setting: str
+    address: str
+    kind: Callable[[Path], Kind]
+    check: Callable[[], None]
+
+
+def rendezvous_of(config: RunConfig) -> Rendezvous | None:
+    """Return the server that the run's method and transport need, or None if islands train independently."""
+    if config.semi_sync.traits.standalone:
+        return None
+    if not config.semi_sync.traits.per_step and config.transport.traits.uses_hub:
+        return _hub_rendezvous(config)
+    return _lighthouse_rendezvous(config)
+
+
+def _hub_rendezvous(config: RunConfig) -> Rendezvous:
+    urls = config.transport.urls
+
+    def check() -> None:
+        folder = config.transport.dir
+        if config.transport.traits.hub_files and (not folder or folder not in config.hub.spools):
+            raise UserError(
+                'transport.kind = "spool": `run` starts the islands and the hub on this machine, so transport.dir '
+                f"and hub.spools must name the same folder; they are {folder!r} and {config.hub.spools}"
+            )
+        # A direct probe is inconclusive behind a proxy or with fallback addresses.
+        if len(urls) == 1 and not getproxies():
+            require_reachable(urls[0], "transport.urls", "hub serve FILE.toml --hub.bind")
+
+    return Rendezvous("hub", "transport.urls", ",".join(urls), hub, check)
+
+
+def _lighthouse_rendezvous(config: RunConfig) -> Rendezvous:
+    address = config.lighthouse.address
+
+    def kind(folder: Path) -> Kind:
+        return lighthouse(
+            join_timeout_s=join_timeout_s(config), heartbeat_timeout_s=config.lighthouse.heartbeat_timeout_s
+        )
+
+    def check() -> None:
+        if address:
+            require_reachable(address, "lighthouse.address", "lighthouse --bind")
+        else:
+            require_torchft()
+
+    return Rendezvous("Lighthouse", "lighthouse.address", address, kind, check)
+
+
+def join_timeout_s(config: RunConfig) -> float:
+    """Return how long a quorum waits for an island that sends heartbeats but has not joined."""
+    if not config.semi_sync.traits.per_step:
+        return config.lighthouse.join_timeout_s
+    # Such an island is still in its inner step. A shorter timeout would drop it from the quorum.
+    return max(config.lighthouse.join_timeout_s, config.transport.exchange_timeout_s)
+
+
+def require_torchft() -> None:
+    """Raise UserError where TorchFT is not installed."""
+    if importlib.util.find_spec("torchft") is None:
+        raise UserError(
+            "lighthouse: torchft is not installed (it has no aarch64 wheel, and none for Python 3.14 or newer); use "
+            'transport.kind = "hub" or Python 3.13 on x86-64, or set lighthouse.address to a Lighthouse elsewhere'
+        )
+
+
+def require_reachable(address: str, setting: str, command: str, wait_s: float = REACH_WAIT_S) -> None:
+    """Raise UserError unless ``address`` accepts connections. The error names ``setting`` and suggests ``command``."""
+    place = host_and_port(address)
+    if place is None:
+        raise UserError(
+            f"{setting}: {address!r} is not an address; give http://HOST:PORT, or leave it empty for a local server"
+        )
+    if why := why_unreachable(address, wait_s):
+        host, port = place
+        raise UserError(
+            f"{setting}: nothing answers at {address} ({why}); start "
+            f"`torchtitan-diloco {command} {host}:{port}` there, correct the address, "
+            "or leave it out and `run` starts one"
+        )
+
+
 def lighthouse(*, join_timeout_s: float, heartbeat_timeout_s: float) -> Kind:
     command = [
         *("lighthouse", "--min-replicas", "1"),
@@ -69,8 +160,8 @@ def hub(folder: Path) -> Kind:
         ["hub", "serve", str(RunPaths(folder).config), *local, *without_alerts, *without_mirrors],
         "--hub.bind",
         "transport.urls",
-        True,
-        ["--resume-together"],
+        saves=True,
+        first_options=["--resume-together"],
     )
 
 
@@ -79,7 +170,9 @@ class LocalServer:
 
     def __init__(self, folder: Path, kind: Kind, run_id: tuple[str, str]) -> None:
         """Start the server. ``run_id`` is the name and value of the run id's environment variable."""
-        self._folder, self._kind, self._run_id = folder, kind, run_id
+        self._folder = folder
+        self._kind = kind
+        self._run_id = run_id
         self._start_again_at: float | None = None
         self._port = self._mistakes = 0
         self.mistake = ""
@@ -171,100 +264,3 @@ class LocalServer:
             return int(self._port_file.read_text())
         finally:
             self._port_file.unlink(missing_ok=True)
-
-
-def require_reachable(address: str, setting: str, command: str, wait_s: float = REACH_WAIT_S) -> None:
-    """Raise UserError unless ``address`` accepts connections. The error names ``setting`` and suggests ``command``."""
-    place = host_and_port(address)
-    if place is None:
-        raise UserError(
-            f"{setting}: {address!r} is not an address; give http://HOST:PORT, or leave it empty for a local server"
-        )
-    if why := why_unreachable(address, wait_s):
-        host, port = place
-        raise UserError(
-            f"{setting}: nothing answers at {address} ({why}); start "
-            f"`torchtitan-diloco {command} {host}:{port}` there, correct the address, "
-            "or leave it out and `run` starts one"
-        )
-
-
-# JOINED rendezvous
-# Select the rendezvous server of a local run (Lighthouse, hub or none) from its method and transport.
-
-
-@dataclass(frozen=True, slots=True)
-class Rendezvous:
-    """A run's rendezvous server.
-
-    Attributes:
-        setting: Configuration key of the address.
-        address: Server address, or "" if `run` starts a server of ``kind``.
-        check: Raises UserError if the server cannot be started or reached.
-    """
-
-    name: str
-    setting: str
-    address: str
-    kind: Callable[[Path], Kind]
-    check: Callable[[], None]
-
-
-def rendezvous_of(config: RunConfig) -> Rendezvous | None:
-    """Return the run's rendezvous server, or None if islands train independently."""
-    if config.semi_sync.traits.standalone:
-        return None
-    if not config.semi_sync.traits.per_step and config.transport.traits.uses_hub:
-        return _hub(config)
-    return _lighthouse(config)
-
-
-def _hub(config: RunConfig) -> Rendezvous:
-    urls = config.transport.urls
-
-    def check() -> None:
-        folder = config.transport.dir
-        if config.transport.traits.hub_files and (not folder or folder not in config.hub.spools):
-            raise UserError(
-                'transport.kind = "spool": `run` starts the islands and the hub on this machine, so transport.dir '
-                f"and hub.spools must name the same folder; they are {folder!r} and {config.hub.spools}"
-            )
-        # A direct probe is inconclusive behind a proxy or with fallback addresses.
-        if len(urls) == 1 and not getproxies():
-            require_reachable(urls[0], "transport.urls", "hub serve FILE.toml --hub.bind")
-
-    return Rendezvous("hub", "transport.urls", ",".join(urls), hub, check)
-
-
-def _lighthouse(config: RunConfig) -> Rendezvous:
-    address = config.lighthouse.address
-
-    def kind(folder: Path) -> Kind:
-        return lighthouse(
-            join_timeout_s=join_timeout_s(config), heartbeat_timeout_s=config.lighthouse.heartbeat_timeout_s
-        )
-
-    def check() -> None:
-        if address:
-            require_reachable(address, "lighthouse.address", "lighthouse --bind")
-        else:
-            require_torchft()
-
-    return Rendezvous("Lighthouse", "lighthouse.address", address, kind, check)
-
-
-def join_timeout_s(config: RunConfig) -> float:
-    """Return how long a quorum waits for an island that sends heartbeats but has not joined."""
-    if not config.semi_sync.traits.per_step:
-        return config.lighthouse.join_timeout_s
-    # Such an island is still in its inner step. A shorter timeout would drop it from the quorum.
-    return max(config.lighthouse.join_timeout_s, config.transport.exchange_timeout_s)
-
-
-def require_torchft() -> None:
-    """Raise UserError where TorchFT is not installed."""
-    if importlib.util.find_spec("torchft") is None:
-        raise UserError(
-            "lighthouse: torchft is not installed (it has no aarch64 wheel, and none for Python 3.14 or newer); use "
-            'transport.kind = "hub" or Python 3.13 on x86-64, or set lighthouse.address to a Lighthouse elsewhere'
-        )

@@ -1,6 +1,5 @@
-"""Supervise the islands of a local run: launch, bounded restart, drain and kill."""
+"""Supervise the islands of a local run: launch, bounded restart, drain and kill. No child process outlives the launcher."""
 
-import contextlib
 import os
 import re
 import secrets
@@ -29,8 +28,19 @@ from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.process import Child, children_of, kill_all, reap_orphans
 from torchtitan_diloco.workflows.run.signals import WARNINGS, StopRequests
 
-# JOINED processes
-# Start and stop child process trees so that none outlives the launcher.
+TICK_S = 0.1
+FIRST_RESTART_DELAY_S = 1.0
+LONGEST_RESTART_DELAY_S = 30.0
+FATAL_GRACE_S = 15.0
+"""Time that the other islands get to save after a fatal error."""
+DRAIN_LIMIT_S = 1800.0
+"""Default time to finish a step, save and exit. It covers two saves of a model that fills a machine, since one may be in
+progress. Without a limit, a hung rank would block forever."""
+SLOW_TO_LEAVE_S = 10.0
+"""Delay before reporting islands that are still draining."""
+
+KILLED = re.compile(r"Signal \d+ \((SIG\w+)\) received by PID (\d+)")
+"""torchrun's message for a rank killed by a signal (torch 2.14.1)."""
 
 
 class LoggedChild(Child):
@@ -83,7 +93,7 @@ class LoggedChild(Child):
     def _carries_mark(self, process: psutil.Process) -> bool:
         try:
             return process.pid != self.pid and bool(process.environ().get(self._mark[0]) == self._mark[1])
-        except (psutil.Error, OSError):
+        except (psutil.Error, OSError):  # it has ended, or hides its environment
             return False
 
 
@@ -91,23 +101,6 @@ def sweep(spared: Collection[psutil.Process] = ()) -> None:
     """SIGKILL every descendant that is left when the launcher ends, except the ``spared`` children and their descendants."""
     left = [child for child in children_of(os.getpid()) if child not in spared]
     kill_all([process for child in left for process in (child, *children_of(child.pid, recursive=True))])
-
-
-# JOINED supervisor
-
-TICK_S = 0.1
-FIRST_RESTART_DELAY_S = 1.0
-LONGEST_RESTART_DELAY_S = 30.0
-FATAL_GRACE_S = 15.0
-"""Time that the other islands get to save after a fatal error."""
-DRAIN_LIMIT_S = 1800.0
-"""Default time to finish a step, save and exit. It covers two saves of a model that fills a machine, since one may be in
-progress. Without a limit, a hung rank would block forever."""
-SLOW_TO_LEAVE_S = 10.0
-"""Delay before reporting islands that are still draining."""
-
-KILLED = re.compile(r"Signal \d+ \((SIG\w+)\) received by PID (\d+)")
-"""torchrun's message for a rank killed by a signal (torch 2.14.1)."""
 
 
 class Phase(StrEnum):
@@ -291,7 +284,8 @@ class Supervisor:
 
     def _begin_to_drain(self, limit_s: float) -> None:
         self.draining = True
-        self._drain_since, self._limit_s = self._now(), limit_s
+        self._drain_since = self._now()
+        self._limit_s = limit_s
 
     def _drain(self, island: Island) -> None:
         """Signal the workers themselves: torchrun, when signalled, kills them 30 s later."""
@@ -304,7 +298,7 @@ class Supervisor:
             if worker.pid not in island.signalled:
                 island.signalled.add(worker.pid)
                 # psutil does not signal a reused pid, and an exited worker needs no signal.
-                with contextlib.suppress(psutil.NoSuchProcess):
+                with suppress(psutil.NoSuchProcess):
                     worker.terminate()
         if not workers and not island.signalled:
             island.signalled.add(island.child.pid)
@@ -358,7 +352,8 @@ class Supervisor:
             self._left_unmerged(island, has_merged=state.phase == UNMERGED)
         elif reported == "resume" and (code == 0 or self.draining):
             back = island.returns and not self.draining
-            island.phase, island.returns = Phase.RESTARTING if back else Phase.RESUME, False
+            island.phase = Phase.RESTARTING if back else Phase.RESUME
+            island.returns = False
             if step and island.saved == step:
                 why = f": {island.reason}" if island.reason and not self.draining else ""
                 self._notify(f"island {island.number} saved at step {step} and left{why}")

@@ -1,4 +1,9 @@
-"""Gloo transport checks: the Lighthouse, this island's address, and connections to and from each configured peer."""
+"""Gloo transport checks: the Lighthouse, this island's address, and connections to and from each configured peer.
+
+An island receives peer messages on ``island.port``, and serves the rendezvous store and the gloo pairs on two ephemeral
+ports. A handshake between two preflights stands in for those sockets. Each test connection exchanges a line in both
+directions, because a middlebox may accept a connection without forwarding it.
+"""
 
 import contextlib
 import json
@@ -28,16 +33,17 @@ from torchtitan_diloco.workflows.check.preflight.rows import (
     written,
 )
 
-# JOINED pair
-# Handshake between two preflights, standing in for the gloo transport's sockets.
-#
-# An island receives peer messages on ``island.port``, and serves the rendezvous store and the gloo pairs on two ephemeral
-# ports. Each test connection exchanges a line in both directions, because a middlebox may accept a connection without
-# forwarding it.
-
 PURPOSES = ("messages", "store", "gloo pair")
 LINE_LIMIT = 4096  # bytes
-HEARD_WITHIN_S = 1.0
+CONNECTS_WITHIN_S = 1.0
+
+AGAIN_S = 0.25
+PAGE = 4096
+MARK = b"torchft"
+"""Bytes to read from a Lighthouse's dashboard, and a marker within them (TorchFT 0.2.0)."""
+AFTER_S = 3.5
+"""Stop waiting for peers this long before the deadline, to leave time for the remaining connections."""
+OR_HUB = 'or use outgoing connections only, with transport.kind = "hub"'
 
 
 class UnexpectedPeer(Exception):
@@ -45,13 +51,14 @@ class UnexpectedPeer(Exception):
 
 
 class ProbeListener:
-    """Listen on behalf of an island. ``heard`` records, by purpose, the ports that each peer has reached."""
+    """Listen on behalf of an island. ``reached`` records, by purpose, the ports that each peer has reached."""
 
     def __init__(self, host: str, port: int, run: str, island: int) -> None:
         """Raises UserError naming the setting when it cannot listen there."""
-        self._run, self._island = run, island
-        self.heard: dict[int, set[str]] = {}
-        self.news = threading.Condition()
+        self._run = run
+        self._island = island
+        self.reached: dict[int, set[str]] = {}
+        self.changed = threading.Condition()
         self.dials_until = 0.0
         """Monotonic time at which this side stops connecting to peers; the handshake reports it."""
         self._expected: set[int] = set()
@@ -70,11 +77,11 @@ class ProbeListener:
 
     def missing(self, island: int) -> list[str]:
         """List, by purpose, the ports that the island has not reached."""
-        return [purpose for purpose in PURPOSES if purpose not in self.heard.get(island, ())]
+        return [purpose for purpose in PURPOSES if purpose not in self.reached.get(island, ())]
 
-    def goes_on(self, island: int, dials_for_s: object) -> None:
+    def expect(self, island: int, dials_for_s: object) -> None:
         """Expect connections from the island if it will keep trying for long enough."""
-        if isinstance(dials_for_s, int | float) and dials_for_s > HEARD_WITHIN_S:
+        if isinstance(dials_for_s, int | float) and dials_for_s > CONNECTS_WITHIN_S:
             self._expected.add(island)
 
     def expects(self, island: int) -> bool:
@@ -90,7 +97,7 @@ class ProbeListener:
 
     def _answer(self, purpose: str, sock: socket.socket) -> None:
         sock.settimeout(ANSWER_S)
-        with sock, contextlib.suppress(OSError, UnexpectedPeer):
+        with sock, contextlib.suppress(OSError, UnexpectedPeer):  # the port then counts as not reached
             reply = _read(sock)
             _write(
                 sock,
@@ -103,9 +110,9 @@ class ProbeListener:
                 },
             )
             if reply["run"] == self._run:
-                with self.news:
-                    self.heard.setdefault(reply["island"], set()).add(purpose)
-                    self.news.notify_all()
+                with self.changed:
+                    self.reached.setdefault(reply["island"], set()).add(purpose)
+                    self.changed.notify_all()
 
 
 def greet(place: Place, run: str, island: int, until: float) -> dict[str, Any]:
@@ -119,9 +126,8 @@ def greet(place: Place, run: str, island: int, until: float) -> dict[str, Any]:
 
 
 def _write(sock: socket.socket, value: dict[str, Any]) -> None:
-    sock.sendall(
-        json.dumps(value).encode() + b"\n\r\n"
-    )  # a running island rejects this as a malformed request
+    # A running island rejects this as a malformed request.
+    sock.sendall(json.dumps(value).encode() + b"\n\r\n")
 
 
 def _read(sock: socket.socket) -> dict[str, Any]:
@@ -142,16 +148,6 @@ def _read(sock: socket.socket) -> dict[str, Any]:
     return dict(reply)
 
 
-# JOINED gloo
-
-AGAIN_S = 0.25
-PAGE, MARK = 4096, b"torchft"
-"""Bytes to read from a Lighthouse's dashboard, and a marker within them (TorchFT 0.2.0)."""
-AFTER_S = 3.5
-"""Stop waiting for peers this long before the deadline, to leave time for the remaining connections."""
-OR_HUB = 'or use outgoing connections only, with transport.kind = "hub"'
-
-
 @dataclass(frozen=True, slots=True)
 class Peer:
     """Another island's configured address. An empty ``advertise`` or port 0 means unset."""
@@ -161,7 +157,7 @@ class Peer:
     port: int
 
 
-def peers_of(run: RunConfig, me: int) -> list[Peer]:
+def _peers_of(run: RunConfig, me: int) -> list[Peer]:
     """The other islands of ``run``, which is the configuration of the run as a whole."""
     others = [for_island(run, i).island for i in run.table_ids if i != me]
     return [Peer(other.id, other.advertise, other.port) for other in others]
@@ -186,7 +182,7 @@ def gloo_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
 def _islands(config: RunConfig, run: RunConfig, until: float) -> list[Row]:
     """Run the checks between islands. Raises UserError if this island has no address or cannot bind it."""
     began = time.monotonic()
-    peers = peers_of(run, config.island.id)
+    peers = _peers_of(run, config.island.id)
     host = advertised(config.island.advertise, config.lighthouse.address)
     listener = ProbeListener(host, config.island.port, config.job.name, config.island.id)
     listener.dials_until = until - AFTER_S
@@ -220,8 +216,6 @@ def _lighthouse(address: str) -> Probe:
                 answer = b""
                 while len(answer) < PAGE and MARK not in answer and (more := sock.recv(PAGE)):
                     answer += more
-        except TimeoutError as error:
-            return [probe.row("fail", why(error))]
         except OSError as error:
             return [probe.row("fail", why(error))]
         if MARK not in answer:
@@ -303,16 +297,17 @@ def _outward(peer: Peer, place: Place, listener: ProbeListener, config: RunConfi
             start = f"run preflight of {who} at the same time; or correct island.advertise and island.port in its table"
             return [messages.row("warn", why(error), start)]
         except socket.gaierror as error:
+            if "." in peer.advertise:
+                return [messages.row("fail", why(error), "give an address")]
             names = "an interface of that machine, or a name that does not resolve here"
-            outcome = "fail" if "." in peer.advertise else "warn"
-            return [messages.row(outcome, names if outcome == "warn" else why(error), "give an address")]  # type: ignore[arg-type]
+            return [messages.row("warn", names, "give an address")]
         except OSError as error:
             return [messages.row("fail", why(error))]
         except UnexpectedPeer as error:
             return [
                 messages.row("warn", str(error), f"run preflight of {who} before it trains, at the same time")
             ]
-        listener.goes_on(peer.island, reply.get("dials_for_s"))
+        listener.expect(peer.island, reply.get("dials_for_s"))
         rows = [messages.row("ok", "its preflight answers")]
         return rows + _data_ports(who, place[0], reply, run, me, until)
 
@@ -362,8 +357,8 @@ def _inward(peer: Peer, host: str, listener: ProbeListener) -> Probe:
     remedy = f"open TCP from {peer.advertise} to {host}, ports {listener.ports['messages']} and {ephemeral()}, {OR_HUB}"
 
     def check(until: float) -> list[Row]:
-        with listener.news:
-            listener.news.wait_for(
+        with listener.changed:
+            listener.changed.wait_for(
                 lambda: not listener.missing(peer.island), max(0.0, until - time.monotonic() - 0.3)
             )
         missing = listener.missing(peer.island)

@@ -1,8 +1,13 @@
-"""Check the hub's reachability, certificate and authentication with one read-only request."""
+"""Check an island's route to the hub.
+
+Over HTTP, one read-only request tests reachability, the certificate and authentication. A mirrored spool folder must be
+writable, and its mirror recently active.
+"""
 
 import os
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any
@@ -28,25 +33,34 @@ from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.standalone.mirror import read_outage
 from torchtitan_diloco.util.network import port_of
 from torchtitan_diloco.workflows.check.preflight.paths import why_not_written
-from torchtitan_diloco.workflows.check.preflight.rows import ANSWER_S, CONNECT_S, Probe, Row, look, why
-
-# JOINED hub
+from torchtitan_diloco.workflows.check.preflight.rows import (
+    ANSWER_S,
+    CONNECT_S,
+    Outcome,
+    Probe,
+    Row,
+    look,
+    why,
+)
 
 NOT_REACHED = "not reached"
 SKEW_S = 60.0
 """Tolerated clock skew. The hub reports whole seconds."""
+
+MIRROR_IDLE_S = 600.0
+"""Inactivity before a warning. The mirror polls every few seconds, but the hub writes only in response to islands."""
 
 
 class Stages:
     """httpx trace callback that records how far a connection got."""
 
     def __init__(self) -> None:
-        self.dialled = ""
+        self.target = ""
         self.connected = self.encrypted = False
 
     def __call__(self, event: str, info: Mapping[str, Any]) -> None:
         if event.endswith("connect_tcp.started"):
-            self.dialled = f"{info['host']}:{info['port']}"
+            self.target = f"{info['host']}:{info['port']}"
         self.connected |= event.endswith("connect_tcp.complete")
         self.encrypted |= event.endswith("start_tls.complete")
 
@@ -65,16 +79,9 @@ def hub_probes(config: RunConfig) -> list[Probe]:
         usable = any(all(row.outcome == "ok" for row in rows) for rows in each)
         # All addresses lead to the same hub, so one working address is enough.
         return [
-            Row(
-                r.name,
-                r.way,
-                r.place,
-                "warn" if usable and r.outcome == "fail" else r.outcome,
-                r.seen,
-                r.remedy,
-            )
+            replace(row, outcome="warn") if usable and row.outcome == "fail" else row
             for rows in each
-            for r in rows
+            for row in rows
         ]
 
     return [Probe("hub", "out", urls[0], "", all_of_them)]
@@ -91,7 +98,8 @@ def _probe(config: RunConfig, url: str) -> Probe:
 
 
 def _check_hub(config: RunConfig, url: str, remedy: str) -> list[Row]:
-    transport, stages = config.transport, Stages()
+    transport = config.transport
+    stages = Stages()
     headers = {
         RUN: as_header(config.job.name),
         ISLAND: str(config.island.id),
@@ -112,7 +120,7 @@ def _check_hub(config: RunConfig, url: str, remedy: str) -> list[Row]:
             answer = client.get(f"{url}/slots/0/outcome", params={"wait": 0}, extensions={"trace": stages})
         except httpx.TransportError as error:
             failure = error
-    return list(_rows(config, url, remedy, stages, answer, failure, secret))
+    return _rows(config, url, remedy, stages, answer, failure, secret)
 
 
 def _rows(
@@ -123,16 +131,16 @@ def _rows(
     host = urlsplit(url).hostname
     beside = (
         ""
-        if stages.dialled.rpartition(":")[0].strip("[]") in ("", host)
-        else f" via the proxy at {stages.dialled}"
+        if stages.target.rpartition(":")[0].strip("[]") in ("", host)
+        else f" via the proxy at {stages.target}"
     )
     untrusted = distrust(failure, url, config.transport.ca_file)
     cut_in_tls = secure and stages.connected and not stages.encrypted and failure is not None
     names = ["hub", *(["hub: certificate"] if secure else []), "hub: token and run"]
     rows: list[Row] = []
 
-    def add_row(outcome: str, seen: str, remedy: str = "") -> list[Row]:
-        rows.append(Row(names[len(rows)], "out", url, outcome, seen, remedy))  # type: ignore[arg-type]
+    def add_row(outcome: Outcome, seen: str, remedy: str = "") -> list[Row]:
+        rows.append(Row(names[len(rows)], "out", url, outcome, seen, remedy))
         return rows
 
     def give_up() -> list[Row]:
@@ -193,7 +201,7 @@ def _clock(url: str, answer: httpx.Response) -> Iterator[Row]:
     """Yield a warning if this machine's clock differs from the hub's."""
     try:
         ahead = time.time() - parsedate_to_datetime(answer.headers["date"]).timestamp()
-    except (KeyError, ValueError):
+    except (KeyError, ValueError):  # the response has no valid date
         return
     if abs(ahead) > SKEW_S:
         seen = f"this machine's clock is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the hub's"
@@ -201,7 +209,7 @@ def _clock(url: str, answer: httpx.Response) -> Iterator[Row]:
         yield Row("hub: clock", "here", url, "warn", seen, remedy)
 
 
-def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None) -> tuple[str, str, str]:
+def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None) -> tuple[Outcome, str, str]:
     """Interpret the hub's response as (outcome, observation, remedy)."""
     if not answer.headers.get(EPOCH, "").isdigit():
         return (
@@ -243,13 +251,6 @@ def _cause(error: BaseException) -> str:
     return why(root)
 
 
-# JOINED spool
-# Check that a mirrored spool folder is writable and that the mirror was recently active.
-
-LONG_S = 600.0
-"""Inactivity before a warning. The mirror polls every few seconds, but the hub writes only in response to islands."""
-
-
 def spool_probes(config: RunConfig) -> list[Probe]:
     spool = config.transport.dir
     if not spool:
@@ -260,19 +261,19 @@ def spool_probes(config: RunConfig) -> list[Probe]:
     writes = Probe(
         "spool", "here", spool,
         "give transport.dir as a folder that this account may write, on a file system that all nodes of the island see",
-        lambda until: [_write(writes, folder)],
+        lambda until: [_spool_row(writes, folder)],
     )  # fmt: skip
     down = folder / "down"
     mirror = Probe(
         "spool: mirror", "in", str(down),
         "start `torchtitan-diloco mirror` on the hub's host, and for a bucket here too; "
-"check its output (docs/guides/spool.md)",
-        lambda until: [_mirror(mirror, down)],
+        "check its output (docs/guides/spool.md)",
+        lambda until: [_mirror_row(mirror, down)],
     )  # fmt: skip
     return [writes, mirror]
 
 
-def _write(probe: Probe, folder: Path) -> Row:
+def _spool_row(probe: Probe, folder: Path) -> Row:
     """Check that the folder is writable, using a dotfile, which mirrors ignore."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -282,7 +283,7 @@ def _write(probe: Probe, folder: Path) -> Row:
     return probe.row("fail" if problem else "ok", problem or "files can be written and renamed")
 
 
-def _mirror(probe: Probe, down: Path) -> Row:
+def _mirror_row(probe: Probe, down: Path) -> Row:
     """Report the last mirror activity. Files keep the hub's mtime; a folder's mtime marks the last addition or removal."""
     if outage := read_outage(down.parent):
         return probe.row("warn", f"failing for {max(0.0, time.time() - outage[0]):.0f} s: {outage[1]}")
@@ -298,4 +299,4 @@ def _mirror(probe: Probe, down: Path) -> Row:
         return probe.row("fail", f"cannot be read: {error.strerror}")
     age = max(0.0, time.time() - latest)
     seen = f"last activity {age:.0f} s ago"
-    return probe.row("ok" if age < LONG_S else "warn", seen)
+    return probe.row("ok" if age < MIRROR_IDLE_S else "warn", seen)

@@ -1,4 +1,4 @@
-"""Check a compute node's GPUs, memory and local storage."""
+"""Check a compute node's GPUs, memory, network plug-in and local storage, on the node or from the site's profile."""
 
 import math
 import os
@@ -34,111 +34,6 @@ from torchtitan_diloco.workflows.check.preflight.software import (
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
 from torchtitan_diloco.workflows.plan.resources import LESS_MEMORY, Bytes, job_memory, node_memory
 
-# JOINED memory
-# Compare an island's predicted host memory with that of its nodes.
-
-
-def slurm_number(name: str) -> int:
-    """Return the number in the variable SLURM_``name``, or 0."""
-    value = os.environ.get(f"SLURM_{name}", "")
-    return int(value) if value.isdecimal() else 0
-
-
-def node_memory_probe(config: RunConfig, nodes: int, ranks: int) -> Probe:
-    # --mem=0 allocates the whole node.
-    mebibytes = (
-        slurm_number("MEM_PER_NODE")
-        or slurm_number("MEM_PER_CPU") * slurm_number("CPUS_ON_NODE")
-        or slurm_number("MEM_PER_GPU") * slurm_number("GPUS_ON_NODE")
-        or math.inf
-    )
-    free = min(psutil.virtual_memory().available, mebibytes * 2**20)
-    needed = node_memory(config, parameter_count(config), nodes, ranks, gpus=slurm_number("GPUS_ON_NODE") > 0)
-    return _memory_probe(os.uname().nodename, free, "free", needed)
-
-
-def site_memory_probes(job: Job) -> list[Probe]:
-    """Build the probe for a login node, if the profile gives the size of a compute node."""
-    if not job.site.memory_gb:
-        return []
-    needed = job_memory(job, parameter_count(job.config))
-    return [_memory_probe(job.profile.name, job.site.memory_gb * 1e9, "per node", needed)]
-
-
-def _memory_probe(place: str, available: float, label: str, needed: Bytes) -> Probe:
-    def look(until: float) -> list[Row]:
-        total = sum(needed.values())
-        seen = f"{size(available)} {label}, and the island takes up to {size(total)} on its first node"
-        return [probe.row("ok" if total <= available else "warn", seen)]
-
-    probe = Probe("memory", "here", place, f"{LESS_MEMORY}, or ask for more memory", look)
-    return probe
-
-
-# JOINED fabric
-# Look for the OFI plug-in, without which NCCL and RCCL fall back to TCP on Slingshot.
-
-DEVICES = Path("/sys/class/cxi")
-"""The kernel's list of Slingshot adapters."""
-REMEDY = (
-    "load the site's aws-ofi-nccl or aws-ofi-rccl module in slurm.setup, or build slurm.image on the site's image "
-    "(docs/guides/slurm.md#install-on-a-cluster)"
-)
-
-
-def site_fabric_probes(job: Job) -> list[Probe]:
-    """Build the probe for a login node, which does not see what an image or the setup lines provide."""
-    if not _names_slingshot(job.site.nccl_ifname):
-        return []
-    return [_fabric_probe(job.nodes, deferred=bool(job.wanted.image or job.wanted.setup))]
-
-
-def node_fabric_probes(nodes: int) -> list[Probe]:
-    slingshot = DEVICES.exists() or _names_slingshot(os.environ.get("NCCL_SOCKET_IFNAME", ""))
-    return [_fabric_probe(nodes, deferred=False)] if slingshot else []
-
-
-def find_plugin() -> Path | None:
-    """Return the network plug-in that the dynamic linker would find for NCCL or RCCL."""
-    chosen = os.environ.get("NCCL_NET_PLUGIN", "").split(",")
-    suffixes = [f"-{name}" if name else "" for name in chosen]
-    names = [
-        *filter(None, chosen),
-        *(f"lib{ccl}-net{suffix}.so" for ccl in ("nccl", "rccl") for suffix in suffixes),
-    ]
-    folders = [*filter(None, os.environ.get("LD_LIBRARY_PATH", "").split(":")), "/usr/lib64", "/usr/lib"]
-    cached = (Path(line.rpartition(" => ")[2]) for line in output_of(["/sbin/ldconfig", "-p"]).splitlines())
-    paths = [
-        *(Path(folder, name) for folder in folders for name in names),
-        *(p for p in cached if p.name in names),
-    ]
-    return next(filter(os.path.isfile, paths), None)
-
-
-def _names_slingshot(interfaces: str) -> bool:
-    return interfaces.removeprefix("=").startswith("hsn")
-
-
-def _fabric_probe(nodes: int, deferred: bool) -> Probe:
-    def look(until: float) -> list[Row]:
-        if nodes == 1:
-            return [probe.row("ok", "not needed on one node")]
-        if deferred:
-            return [
-                probe.row(
-                    "ok", "not checked: each job looks for it, after slurm.setup and inside slurm.image"
-                )
-            ]
-        if plugin := find_plugin():
-            return [probe.row("ok", str(plugin))]
-        return [probe.row("warn", "not found: collectives between nodes will use TCP, which is much slower")]
-
-    probe = Probe("OFI plug-in", "here", "Slingshot", REMEDY, look)
-    return probe
-
-
-# JOINED node
-
 NO_LIBRARY = 12
 """Exit code of nvidia-smi: a container without the driver's library."""
 AGAIN_S = 2.0
@@ -154,6 +49,13 @@ AMD = Path("/sys/class/kfd/kfd/topology/nodes")
 """The AMD kernel driver's list of CPUs and GPUs."""
 BAD = "exclude this node (sbatch --exclude) and report it to the site"
 
+DEVICES = Path("/sys/class/cxi")
+"""The kernel's list of Slingshot adapters."""
+_INSTALL_PLUGIN = (
+    "load the site's aws-ofi-nccl or aws-ofi-rccl module in slurm.setup, or build slurm.image on the site's image "
+    "(docs/guides/slurm.md#install-on-a-cluster)"
+)
+
 
 def node_probes(config: RunConfig, first: bool = True) -> list[Probe]:
     """Build the node probes of an island. ``first`` marks its first node, which needs the most memory."""
@@ -161,10 +63,15 @@ def node_probes(config: RunConfig, first: bool = True) -> list[Probe]:
     probes = [_gpus(table.ranks or 0, Path(island_folder(config))), _local(os.environ.get("TMPDIR", "/tmp"))]
     probes.append(toolchain_probe(gpus=has_allocated_gpus()))
     if first:
-        nodes = slurm_number("JOB_NUM_NODES") or table.nodes or 1
-        ranks = table.ranks or slurm_number("GPUS_ON_NODE") or 1
-        probes += [node_memory_probe(config, nodes, ranks), *node_fabric_probes(nodes), _versions()]
+        nodes = _slurm_number("JOB_NUM_NODES") or table.nodes or 1
+        ranks = table.ranks or _slurm_number("GPUS_ON_NODE") or 1
+        probes += [_node_memory_probe(config, nodes, ranks), *_node_fabric_probes(nodes), _versions()]
     return probes
+
+
+def is_first_node() -> bool:
+    """Return whether this is the job's first node, which communicates with other islands."""
+    return os.environ.get("SLURM_NODEID", "0") == "0"
 
 
 def _versions() -> Probe:
@@ -181,7 +88,7 @@ def defect(rows: Sequence[Row]) -> str:
 def await_released_gpus() -> None:
     """Wait until the GPUs are idle, for at most ``RELEASE_S``. The probe reports any that stay busy or do not answer."""
     until = time.monotonic() + RELEASE_S
-    with suppress(OSError, subprocess.SubprocessError, ElementTree.ParseError):
+    with suppress(OSError, subprocess.SubprocessError, ElementTree.ParseError):  # left to the probe
         while (left_s := until - time.monotonic()) > 0:
             report = subprocess.run(
                 ["nvidia-smi", "-q", "-x"], capture_output=True, timeout=left_s, check=True
@@ -206,13 +113,10 @@ def _gpus(ranks: int, folder: Path) -> Probe:
             result = subprocess.run(["nvidia-smi", "-q", "-x"], capture_output=True, text=True, check=False)
             if result.returncode != 0:
                 output = (result.stdout.strip() or result.stderr.strip() or "no output").splitlines()[-1]
+                seen = f"nvidia-smi fails: {output}"
                 if not given or result.returncode == NO_LIBRARY:
-                    return [
-                        probe.row(
-                            "warn", f"nvidia-smi fails: {output}", "check whether this machine has GPUs"
-                        )
-                    ]
-                return [probe.row("fail", f"nvidia-smi fails: {output}")]
+                    return [probe.row("warn", seen, "check whether this machine has GPUs")]
+                return [probe.row("fail", seen)]
             report = ElementTree.fromstring(result.stdout)
             gpus = report.findall("gpu")
             taken = [seen for i, gpu in enumerate(gpus) for seen in _taken(i, gpu)]
@@ -329,6 +233,92 @@ def _local(folder: str) -> Probe:
     return probe
 
 
-def is_first_node() -> bool:
-    """Return whether this is the job's first node, which communicates with other islands."""
-    return os.environ.get("SLURM_NODEID", "0") == "0"
+def _slurm_number(name: str) -> int:
+    """Return the number in the variable SLURM_``name``, or 0."""
+    value = os.environ.get(f"SLURM_{name}", "")
+    return int(value) if value.isdecimal() else 0
+
+
+def _node_memory_probe(config: RunConfig, nodes: int, ranks: int) -> Probe:
+    # --mem=0 allocates the whole node.
+    mebibytes = (
+        _slurm_number("MEM_PER_NODE")
+        or _slurm_number("MEM_PER_CPU") * _slurm_number("CPUS_ON_NODE")
+        or _slurm_number("MEM_PER_GPU") * _slurm_number("GPUS_ON_NODE")
+        or math.inf
+    )
+    free = min(psutil.virtual_memory().available, mebibytes * 2**20)
+    needed = node_memory(
+        config, parameter_count(config), nodes, ranks, gpus=_slurm_number("GPUS_ON_NODE") > 0
+    )
+    return _memory_probe(os.uname().nodename, free, "free", needed)
+
+
+def site_memory_probes(job: Job) -> list[Probe]:
+    """Build the probe for a login node, if the profile gives the size of a compute node."""
+    if not job.site.memory_gb:
+        return []
+    needed = job_memory(job, parameter_count(job.config))
+    return [_memory_probe(job.profile.name, job.site.memory_gb * 1e9, "per node", needed)]
+
+
+def _memory_probe(place: str, available: float, label: str, needed: Bytes) -> Probe:
+    """Compare an island's predicted host memory with that of its nodes."""
+
+    def look(until: float) -> list[Row]:
+        total = sum(needed.values())
+        seen = f"{size(available)} {label}, and the island takes up to {size(total)} on its first node"
+        return [probe.row("ok" if total <= available else "warn", seen)]
+
+    probe = Probe("memory", "here", place, f"{LESS_MEMORY}, or ask for more memory", look)
+    return probe
+
+
+def site_fabric_probes(job: Job) -> list[Probe]:
+    """Build the plug-in's probe for a login node, which does not see what an image or the setup lines provide."""
+    if not _names_slingshot(job.site.nccl_ifname):
+        return []
+    return [_fabric_probe(job.nodes, deferred=bool(job.wanted.image or job.wanted.setup))]
+
+
+def _node_fabric_probes(nodes: int) -> list[Probe]:
+    slingshot = DEVICES.exists() or _names_slingshot(os.environ.get("NCCL_SOCKET_IFNAME", ""))
+    return [_fabric_probe(nodes, deferred=False)] if slingshot else []
+
+
+def _find_plugin() -> Path | None:
+    """Return the network plug-in that the dynamic linker would find for NCCL or RCCL."""
+    chosen = os.environ.get("NCCL_NET_PLUGIN", "").split(",")
+    suffixes = [f"-{name}" if name else "" for name in chosen]
+    names = [
+        *filter(None, chosen),
+        *(f"lib{ccl}-net{suffix}.so" for ccl in ("nccl", "rccl") for suffix in suffixes),
+    ]
+    folders = [*filter(None, os.environ.get("LD_LIBRARY_PATH", "").split(":")), "/usr/lib64", "/usr/lib"]
+    cached = (Path(line.rpartition(" => ")[2]) for line in output_of(["/sbin/ldconfig", "-p"]).splitlines())
+    paths = [
+        *(Path(folder, name) for folder in folders for name in names),
+        *(p for p in cached if p.name in names),
+    ]
+    return next(filter(os.path.isfile, paths), None)
+
+
+def _names_slingshot(interfaces: str) -> bool:
+    return interfaces.removeprefix("=").startswith("hsn")
+
+
+def _fabric_probe(nodes: int, deferred: bool) -> Probe:
+    """Look for the OFI plug-in, without which NCCL and RCCL fall back to TCP on Slingshot."""
+
+    def look(until: float) -> list[Row]:
+        if nodes == 1:
+            return [probe.row("ok", "not needed on one node")]
+        if deferred:
+            seen = "not checked: each job looks for it, after slurm.setup and inside slurm.image"
+            return [probe.row("ok", seen)]
+        if plugin := _find_plugin():
+            return [probe.row("ok", str(plugin))]
+        return [probe.row("warn", "not found: collectives between nodes will use TCP, which is much slower")]
+
+    probe = Probe("OFI plug-in", "here", "Slingshot", _INSTALL_PLUGIN, look)
+    return probe

@@ -1,4 +1,4 @@
-"""Check from this machine that a run's inputs exist and its output folder is writable."""
+"""Check from this machine that a run's inputs exist, and that its folder is writable, large enough and not purged."""
 
 import contextlib
 import os
@@ -30,8 +30,6 @@ from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, output_
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
 from torchtitan_diloco.workflows.plan.resources import island_milestones
 
-# JOINED paths
-
 BRING = "copy it here (`torchtitan-diloco data push`), or correct the path"
 
 
@@ -56,9 +54,8 @@ def why_not_written(folder: Path) -> str:
     """Write, sync and rename a test file as a run does. Return the failure reason, or "" on success."""
     made = name = None
     try:
-        descriptor, made = mkstemp(
-            prefix=".preflight-", dir=folder
-        )  # other nodes try this at the same moment
+        # Other nodes try this at the same moment.
+        descriptor, made = mkstemp(prefix=".preflight-", dir=folder)
         with open(descriptor, "wb") as file:
             file.write(b"preflight\n")
             file.flush()
@@ -70,7 +67,7 @@ def why_not_written(folder: Path) -> str:
         return f"cannot be written: {os_reason(error).lower()}"
     finally:
         for path in filter(None, (made, name)):
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError):  # one of the two names no longer exists
                 os.unlink(path)
 
 
@@ -87,7 +84,8 @@ def _tokenizer(config: RunConfig) -> Probe:
 
 def _corpus(config: RunConfig, number: int) -> Probe:
     """Check a corpus by file sizes only; reading its contents would take too long."""
-    source, setting = config.data.sources[number], f"data.sources[{number}].path"
+    source = config.data.sources[number]
+    setting = f"data.sources[{number}].path"
 
     def look(until: float) -> list[Row]:
         # Import within the probe's time limit: imports can be slow on a shared file system.
@@ -175,10 +173,6 @@ def _run_folder(config: RunConfig) -> Probe:
     return probe
 
 
-# JOINED disk_space
-# Check disk space and quotas for checkpoints, and the site's purge policy.
-
-
 def disk_space_probe(config: RunConfig) -> Probe:
     """Check space for ``checkpoint.keep_latest_k`` checkpoints plus the one being written."""
     folder = island_folder(config) / config.checkpoint.folder
@@ -190,13 +184,15 @@ def disk_space_probe(config: RunConfig) -> Probe:
             seen = "checkpoints are disabled: a job loses its progress at its walltime"
             return [probe.row("warn", seen, "set checkpoint.enable = true")]
         there = nearest_there(folder)
-        free, limits = shutil.disk_usage(there).free, list(left_by_quota(there))
+        free = shutil.disk_usage(there).free
+        limits = list(left_by_quota(there))
         left = min([free, *limits])
         known = "" if limits else "; only Lustre quotas are checked"
         kept = sum(one.nbytes for one in list_milestones(folder / MILESTONES))
         reserved = max(0, sum(island_milestones(config, parameter_count(config)).values()) - kept)
         if reserved:
-            left, known = max(0, left - reserved), f", after {size(reserved)} for milestones{known}"
+            left = max(0, left - reserved)
+            known = f", after {size(reserved)} for milestones{known}"
         if lacking := space_shortage(folder, one, config.checkpoint.keep_latest_k, int(left)):
             return [probe.row("fail", Finding.of(lacking).message + known)]
         return [probe.row("ok", f"{size(left)} left{known}")]

@@ -1,4 +1,4 @@
-"""Checks that run on a login node, without a GPU or network access."""
+"""Select the probes of `preflight` for a login node, and those of an island's outgoing and incoming connections."""
 
 import time
 from collections.abc import Iterator
@@ -25,11 +25,12 @@ from torchtitan_diloco.workflows.check.preflight.paths import disk_space_probe, 
 from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look
 from torchtitan_diloco.workflows.check.preflight.software import software_probes
 
-# JOINED purposes
+LIMIT_S = 8.0
+"""Time limit for all network checks; the command stays under ten seconds including startup."""
 
 
 def site_probes(job: Job, near: Path) -> list[Probe]:
-    """Build the probes for an island's job at its site. ``near`` is the run's file."""
+    """Build the probes for an island's job on a login node, without a GPU or network access. ``near`` is the run's file."""
     config, profile = job.config, job.profile
     return [
         purge_probe(config, profile),
@@ -114,35 +115,28 @@ def _token_probe(config: RunConfig) -> Probe:
     return probe
 
 
-# JOINED network
-# Check an island's outgoing and incoming connections.
-
-LIMIT_S = 8.0
-"""Time limit for all network checks; the command stays under ten seconds including startup."""
-
-
 def network_rows(config: RunConfig, run: RunConfig, wait_s: float = 0.0) -> list[Row]:
     """Check island ``config`` of ``run``, allowing ``wait_s`` extra seconds for the other islands' preflights."""
-    return look(network_probes(config, run), time.monotonic() + LIMIT_S + wait_s)
+    return look(_network_probes(config, run), time.monotonic() + LIMIT_S + wait_s)
 
 
 def node_network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
     """Build the probes of this node. The first node makes an island's connections, unless each has a gateway."""
     if is_first_node():
-        return network_probes(config, run)
+        return _network_probes(config, run)
     has_gateway = config.island.gateways != 1 and config.transport.traits.hub_http
     return hub_probes(config) if has_gateway else []
 
 
-def network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
+def _network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
     if needs_lighthouse(config):
         return gloo_probes(config, run)
     if needs_hub(config) and not config.transport.traits.hub_link:
         return hub_probes(config) if config.transport.traits.hub_http else spool_probes(config)
-    return [_nothing(config)]
+    return [_no_connections(config)]
 
 
-def _nothing(config: RunConfig) -> Probe:
+def _no_connections(config: RunConfig) -> Probe:
     method, kind = config.semi_sync.method, config.transport.kind
     if kind in SHIPPED[TRANSPORT] or config.semi_sync.traits.standalone:
         seen = f'no connections are needed with method "{method}" and transport "{kind}"'

@@ -1,4 +1,4 @@
-"""Preflight result rows, and the probes that produce them concurrently under a deadline."""
+"""What all preflight checks share: result rows, probes that run concurrently under a deadline, and test connections."""
 
 import errno
 import socket
@@ -15,10 +15,12 @@ from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.util.network import bracketed
 from torchtitan_diloco.util.runtime import in_background
 
-# JOINED rows
-
 Outcome = Literal["ok", "warn", "fail"]
 Way = Literal["out", "in", "here"]
+
+CONNECT_S = 2.5
+ANSWER_S = 2.5
+Place = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,14 +103,6 @@ def output_of(command: Sequence[str]) -> str:
     return done.stdout if done.returncode == 0 else ""
 
 
-# JOINED connections
-# Open test connections and explain connection failures.
-
-CONNECT_S = 2.5
-ANSWER_S = 2.5
-Place = tuple[str, int]
-
-
 def connect(place: Place, until: float) -> socket.socket:
     """Connect within CONNECT_S and before the deadline ``until``. Raises OSError."""
     seconds = max(0.1, min(CONNECT_S, until - time.monotonic()))
@@ -146,7 +140,8 @@ def ephemeral() -> str:
 
 def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
     """Raise UserError if ``island.port`` is unavailable or several local islands would share it."""
-    port, islands = config.island.port, config.semi_sync.num_islands
+    port = config.island.port
+    islands = config.semi_sync.num_islands
     if not port or config.semi_sync.traits.standalone:
         return
     if islands > 1:
@@ -160,7 +155,7 @@ def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
             probe.bind((host, port))
             probe.listen(1)
         except OSError as error:
-            why = "taken" if error.errno == errno.EADDRINUSE else f"unavailable ({error.strerror})"
+            state = "taken" if error.errno == errno.EADDRINUSE else f"unavailable ({error.strerror})"
             raise UserError(
-                f"island.port: {port} is {why} on this machine; choose another, or 0 for a free one"
+                f"island.port: {port} is {state} on this machine; choose another, or 0 for a free one"
             ) from None

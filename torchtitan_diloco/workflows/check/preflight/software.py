@@ -1,4 +1,4 @@
-"""Check that the jobs' Python environment or image matches the site's CPUs and GPUs."""
+"""Check that the jobs' Python environment or image matches the site's CPUs and GPUs, and has Triton's toolchain."""
 
 import errno
 import importlib.util
@@ -23,59 +23,6 @@ from torchtitan_diloco.slurm.sites.requirements import install_command, torch_in
 from torchtitan_diloco.util.versions import interface_problem, pair_problem, untested_note
 from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row
 
-# JOINED toolchain
-# Check for Triton, and for the C compiler and Python headers with which it builds its GPU launchers.
-
-INSTALL_TRITON = "run `pip install triton`, or install a GPU build of PyTorch, which includes it"
-_FROM_TRITON = re.compile(r"triton|C compiler|Python\.h", re.IGNORECASE)
-
-
-def missing_tools(gpus: bool) -> list[tuple[str, str]]:
-    """Return (problem, remedy) for each tool that this interpreter lacks. TorchTitan imports Triton even on a CPU."""
-    found = []
-    if importlib.util.find_spec("triton") is None:
-        found.append((f"Triton is not installed for {sys.executable}", INSTALL_TRITON))
-    if not gpus:
-        return found
-    compilers = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
-    if not any(map(shutil.which, compilers)):
-        problem = f"Triton needs a C compiler, and {' or '.join(map(repr, compilers))} is not found"
-        found.append((problem, "load a compiler module in slurm.setup, add gcc to the image, or set CC"))
-    if not any((folder / "Python.h").exists() for folder in _include_folders()):
-        problem = f"Triton needs Python.h, which is not in {_include_folders()[0]}"
-        found.append((problem, "use a Python with its headers (python3-dev), such as a module's or conda's"))
-    return found
-
-
-def toolchain_probe(gpus: bool) -> Probe:
-    """Build the probe for a compute node."""
-
-    def look(until: float) -> list[Row]:
-        rows = [probe.row("fail", problem, remedy) for problem, remedy in missing_tools(gpus)]
-        return rows or [probe.row("ok", "installed, with a C compiler and Python.h" if gpus else "installed")]
-
-    probe = Probe("Triton", "here", sys.executable, INSTALL_TRITON, look)
-    return probe
-
-
-def explain_failure(error: BaseException) -> str:
-    """Return the message for a trainer's error that a missing tool explains, or ""."""
-    texts = [str(cause) for cause in causes(error)]
-    if not any(map(_FROM_TRITON.search, texts)):
-        return ""
-    is_import = isinstance(error, ImportError)
-    return "\n".join(f"{problem}; {remedy}" for problem, remedy in missing_tools(gpus=not is_import))
-
-
-def _include_folders() -> list[Path]:
-    """Return the folder that Triton passes to the compiler, and those that the environment adds."""
-    scheme = sysconfig.get_default_scheme().replace("posix_local", "posix_prefix")  # Debian's has no headers
-    added = (folder for name in ("CPATH", "C_INCLUDE_PATH") for folder in os.environ.get(name, "").split(":"))
-    return [Path(sysconfig.get_path("include", scheme)), *map(Path, filter(None, added))]
-
-
-# JOINED software
-
 INSPECT = """
 import importlib.metadata, importlib.util, json, pathlib, platform, re, runpy
 names = ("torch", "triton", "torchtitan", "torchft", "torchtitan_diloco")
@@ -96,6 +43,9 @@ print(json.dumps({
 """
 """Script that reads PyTorch's build information from version.py, avoiding heavy imports."""
 BUILD = "make the environment with `torchtitan-diloco build-env` (docs/guides/slurm.md#install-on-a-cluster)"
+
+INSTALL_TRITON = "run `pip install triton`, or install a GPU build of PyTorch, which includes it"
+_FROM_TRITON = re.compile(r"triton|C compiler|Python\.h", re.IGNORECASE)
 
 
 def software_probes(config: RunConfig, profile: Profile) -> list[Probe]:
@@ -125,7 +75,8 @@ def inspect(python: str, container: Sequence[str] = (), timeout_s: float | None 
 
 
 def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Profile) -> list[Row]:
-    site, missing = profile.site, list(found["missing"])
+    site = profile.site
+    missing = list(found["missing"])
     if found["machine"] != site.arch:
         seen = f"it is for {found['machine']}, and the compute nodes of {profile.name} are {site.arch}"
         return [probe.row("fail", seen, f"{BUILD}, and name it as slurm.python or slurm.image")]
@@ -159,7 +110,8 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
 
 def _build_rows(probe: Probe, found: dict[str, Any], profile: Profile) -> list[Row]:
     """Return a row if the site's GPUs or their driver cannot run this build of PyTorch."""
-    site, index = profile.site, torch_index(profile.site)
+    site = profile.site
+    index = torch_index(site)
     remedy = f"{BUILD}, with TORCH_INDEX_URL" + (
         f"={index}" if index else " set to PyTorch's index for these GPUs"
     )
@@ -241,3 +193,47 @@ def _places(image: str, container: str) -> list[Path]:
         return [Path(image).expanduser()]
     folders = [*filter(None, os.environ.get("EDF_PATH", "").split(":")), "~/.edf"]
     return [Path(folder).expanduser() / f"{image.removesuffix('.toml')}.toml" for folder in folders]
+
+
+def toolchain_probe(gpus: bool) -> Probe:
+    """Check a compute node for Triton, and for the C compiler and Python headers with which it builds GPU launchers."""
+
+    def look(until: float) -> list[Row]:
+        rows = [probe.row("fail", problem, remedy) for problem, remedy in _missing_tools(gpus)]
+        return rows or [probe.row("ok", "installed, with a C compiler and Python.h" if gpus else "installed")]
+
+    probe = Probe("Triton", "here", sys.executable, INSTALL_TRITON, look)
+    return probe
+
+
+def explain_failure(error: BaseException) -> str:
+    """Return the message for a trainer's error that a missing tool explains, or ""."""
+    texts = [str(cause) for cause in causes(error)]
+    if not any(map(_FROM_TRITON.search, texts)):
+        return ""
+    is_import = isinstance(error, ImportError)
+    return "\n".join(f"{problem}; {remedy}" for problem, remedy in _missing_tools(gpus=not is_import))
+
+
+def _missing_tools(gpus: bool) -> list[tuple[str, str]]:
+    """Return (problem, remedy) for each tool that this interpreter lacks. TorchTitan imports Triton even on a CPU."""
+    found = []
+    if importlib.util.find_spec("triton") is None:
+        found.append((f"Triton is not installed for {sys.executable}", INSTALL_TRITON))
+    if not gpus:
+        return found
+    compilers = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
+    if not any(map(shutil.which, compilers)):
+        problem = f"Triton needs a C compiler, and {' or '.join(map(repr, compilers))} is not found"
+        found.append((problem, "load a compiler module in slurm.setup, add gcc to the image, or set CC"))
+    if not any((folder / "Python.h").exists() for folder in _include_folders()):
+        problem = f"Triton needs Python.h, which is not in {_include_folders()[0]}"
+        found.append((problem, "use a Python with its headers (python3-dev), such as a module's or conda's"))
+    return found
+
+
+def _include_folders() -> list[Path]:
+    """Return the folder that Triton passes to the compiler, and those that the environment adds."""
+    scheme = sysconfig.get_default_scheme().replace("posix_local", "posix_prefix")  # Debian's has no headers
+    added = (folder for name in ("CPATH", "C_INCLUDE_PATH") for folder in os.environ.get(name, "").split(":"))
+    return [Path(sysconfig.get_path("include", scheme)), *map(Path, filter(None, added))]

@@ -14,7 +14,7 @@ import psutil
 from torchtitan_diloco.observe.goodput import InjectedFault
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
 from torchtitan_diloco.util.files import Lines
-from torchtitan_diloco.workflows.run.chaos.plan import EVERYBODY, Fault, Plan
+from torchtitan_diloco.workflows.run.chaos.plan import WITHOUT_ISLAND, Fault, Plan
 from torchtitan_diloco.workflows.run.launch import RUN_ID
 from torchtitan_diloco.workflows.run.server import Kind, LocalServer
 from torchtitan_diloco.workflows.run.signals import StopRequests
@@ -114,7 +114,7 @@ class FaultInjector:
     def _can_inject(self, fault: Fault) -> bool:
         if any(a.happened.island == fault.island for a in self._active):
             return False
-        if fault.kind in EVERYBODY:
+        if fault.kind in WITHOUT_ISLAND:
             return self._server is not None
         island = self._island(fault)
         back = all(

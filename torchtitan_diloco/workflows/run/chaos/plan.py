@@ -1,4 +1,4 @@
-"""Fault schedules, scripted or drawn from a seed."""
+"""The kinds of faults, and their schedules, which are scripted or drawn from a seed."""
 
 import tomllib
 from collections.abc import Collection, Mapping, Sequence
@@ -8,9 +8,6 @@ from random import Random
 from typing import Any, Literal, get_args
 
 from torchtitan_diloco.errors import UserError
-
-# JOINED kinds
-# Fault kinds.
 
 Kind = Literal["kill", "freeze", "walltime", "meeting", "cut", "slow", "nan", "disk_full"]
 """Fault to inject:
@@ -24,13 +21,10 @@ Kind = Literal["kill", "freeze", "walltime", "meeting", "cut", "slow", "nan", "d
     disk_full: Prevent an island's trainers from growing any file.
 """
 
-EVERYBODY = ("meeting",)
+KINDS: tuple[str, ...] = get_args(Kind)
+WITHOUT_ISLAND = ("meeting",)
 NEED_HUB = ("cut", "slow")
 """Faults that act on the proxy between an island and the hub. Gloo islands connect directly and have no proxy."""
-
-# JOINED plan
-
-KINDS: tuple[str, ...] = get_args(Kind)
 SHORTEST_S, LONGEST_S = 2.0, 15.0
 """Default duration range of a random fault."""
 
@@ -108,7 +102,7 @@ def draw(
     faults = []
     for _ in range(count):
         kind = random.choice(kinds)
-        island = None if kind in EVERYBODY else random.choice(islands)
+        island = None if kind in WITHOUT_ISLAND else random.choice(islands)
         faults.append(Fault(random.uniform(0, duration_s), kind, island, random.uniform(*lasts_s)))
     return faults
 
@@ -119,7 +113,7 @@ class _Reader:
     def __init__(self, path: str) -> None:
         self._path = path
 
-    def known(self, table: Any, keys: Sequence[str], where: str) -> None:
+    def known(self, table: object, keys: Sequence[str], where: str) -> None:
         if not isinstance(table, Mapping):
             raise UserError(f"--plan {self._path}: {where or 'the plan'} is not a table")
         for key in table:
@@ -147,7 +141,7 @@ class _Reader:
         kind: Kind = value
         return kind
 
-    def scripted(self, tables: Any, islands: Collection[int], duration_s: float) -> list[Fault]:
+    def scripted(self, tables: object, islands: Collection[int], duration_s: float) -> list[Fault]:
         if not isinstance(tables, list):
             raise UserError(f"--plan {self._path}: faults are tables: write [[faults]]")
         faults = []
@@ -161,11 +155,11 @@ class _Reader:
                     f"--plan {self._path}: {where}at_s = {at_s}: give seconds from 0 to duration_s ({duration_s:g})"
                 )
             island = table.get("island")
-            if kind in EVERYBODY and island is not None:
+            if kind in WITHOUT_ISLAND and island is not None:
                 raise UserError(
                     f"--plan {self._path}: {where}island: {kind} does not target an island; leave it out"
                 )
-            if kind not in EVERYBODY and (isinstance(island, bool) or island not in islands):
+            if kind not in WITHOUT_ISLAND and (isinstance(island, bool) or island not in islands):
                 raise UserError(
                     f"--plan {self._path}: {where}island = {island!r}: give one of {sorted(islands)}"
                 )

@@ -1,4 +1,4 @@
-"""Run ``selftest`` as a Slurm job, in the environment that the site's training jobs get."""
+"""Produce the report of ``selftest``, in this process or in a Slurm job with the environment of the site's training jobs."""
 
 import json
 import platform
@@ -19,9 +19,6 @@ from torchtitan_diloco.util.versions import torchft_version
 from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, FABRIC, Skipped, Suite, step_lines
 from torchtitan_diloco.workflows.run.selftest.trial import SETTINGS, CheckFailed, tiny_run
 
-# JOINED report
-# Run the checks and describe the installation.
-
 REPORT = "report.json"
 
 # Runs in its own process: a broken driver may crash it, and its context must not occupy a GPU afterwards.
@@ -35,8 +32,13 @@ if torch.cuda.is_available() and torch.distributed.is_nccl_available():
 print(json.dumps({name: value for name, value in found.items() if value}))
 """
 
+LOG = "job.log"
+LONGEST_POLL_S = 30.0
+_OF_TRAINING = ("--job-name=", "--signal=", "--dependency=singleton", "--requeue", "--no-kill")
+
 
 def versions(timeout_s: float) -> dict[str, str]:
+    """Describe the installation: its packages, platform and devices."""
     found = {
         "torchtitan_diloco": __version__,
         "python": platform.python_version(),
@@ -53,9 +55,8 @@ def versions(timeout_s: float) -> dict[str, str]:
             [sys.executable, "-c", _ASK_TORCH], capture_output=True, timeout=timeout_s, check=True
         )
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-        reason = (
-            (error.stderr or b"torch did not answer").decode(errors="replace").strip().rpartition("\n")[2]
-        )
+        output = (error.stderr or b"torch did not answer").decode(errors="replace")
+        reason = output.strip().rpartition("\n")[2]
         return found | {"devices": f"unknown ({reason})"}
     return found | dict(json.loads(asked.stdout.splitlines()[-1]))
 
@@ -69,13 +70,6 @@ def run_check(suite: Suite, name: str) -> dict[str, Any]:
     except CheckFailed as reason:
         result, detail = "fail", str(reason)
     return {"name": name, "result": result, "seconds": round(time.monotonic() - began, 1), "detail": detail}
-
-
-# JOINED job
-
-LOG = "job.log"
-LONGEST_POLL_S = 30.0
-_OF_TRAINING = ("--job-name=", "--signal=", "--dependency=singleton", "--requeue", "--no-kill")
 
 
 def script_of(
@@ -113,7 +107,8 @@ def script_of(
 
 def wait_for_report(number: int, folder: Path, cluster: str = "") -> dict[str, Any]:
     """Wait until the job has left the queue. A job that wrote no report counts as a failed check."""
-    began, pause_s = time.monotonic(), 1.0
+    began = time.monotonic()
+    pause_s = 1.0
     while any(job.number == number for job in client.queued(cluster)):
         time.sleep(pause_s)
         pause_s = min(1.2 * pause_s, LONGEST_POLL_S)

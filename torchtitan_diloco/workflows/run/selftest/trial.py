@@ -1,4 +1,7 @@
-"""Start, observe and disturb one ``torchtitan-diloco run`` of the tiny model."""
+"""Configure, start, observe and disturb one ``torchtitan-diloco run`` of the tiny model.
+
+The tiny run takes over those of the user's settings that decide which code a run executes.
+"""
 
 import os
 import re
@@ -21,15 +24,34 @@ from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.titan import graphs_off_note
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE
-from torchtitan_diloco.observe.reading import EventTail
+from torchtitan_diloco.observe.reading import Event, EventTail
 from torchtitan_diloco.store.events import INCARNATION
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
 from torchtitan_diloco.util.process import Child, children_of
 from torchtitan_diloco.workflows.plan.model_size import approximate_shape, known_shape, tensor_shapes
 
-# JOINED trial
-
 CONFIG = Path(assets.__file__).parent / "selftest.toml"
+
+SETTINGS = "settings.toml"
+"""The file in the output folder that the trials run."""
+MUON_LR = 0.02
+"""At the tiny run's own rate, Muon would learn too little for the checks."""
+MOST_RANKS = 2
+"""The ranks of a trial's island, if there are enough GPUs."""
+TIED = "model.tie_embeddings"
+
+_OF_THE_UPDATE = ("optimizer.", "loss.z_loss", "training.dtype", "training.max_norm")
+_OF_THE_KERNELS = (
+    "activation_checkpoint.mode",
+    "compile.",
+    "model.converters",
+    "optimizer.implementation",
+    "quantize.linear.",
+    "training.disable_cuda_graphs",
+    "training.enable_cpu_offload",
+    "training.mixed_precision_",
+)
+"""Prefixes of the keys that apply. The reference run on the CPU leaves out those of the kernels."""
 
 
 class CheckFailed(Exception):
@@ -130,16 +152,16 @@ class Trial:
         """Signal an island's ranks and all their child processes."""
         incarnation = self.events(island, "start")[-1]["incarnation"]
         for process in children_of(self._process.pid, recursive=True):
-            with suppress(psutil.Error):
+            with suppress(psutil.Error):  # it has ended
                 variables = process.environ()
                 if variables.get(INCARNATION) == incarnation and "LOCAL_RANK" in variables:
                     process.send_signal(number)
 
-    def events(self, island: int, kind: str) -> list[dict[str, Any]]:
+    def events(self, island: int, kind: str) -> list[Event]:
         written = EventTail(RunPaths(self.folder).island(island).events).read()
         return [dict(event) for event in written if event["event"] == kind]
 
-    def joint_rounds(self, island: int) -> list[dict[str, Any]]:
+    def joint_rounds(self, island: int) -> list[Event]:
         """Return the island's committed slots that merged the work of several islands."""
         return [
             one for one in self.events(island, "round") if one["committed"] and len(one["participants"]) > 1
@@ -157,31 +179,6 @@ class Trial:
     @property
     def held_out_loss(self) -> float:
         return max(self.losses("validation").items())[1]
-
-
-# JOINED settings
-# Give the tiny model of ``selftest`` the settings that decide which code a run takes.
-
-SETTINGS = "settings.toml"
-"""The file in the output folder that the trials run."""
-MUON_LR = 0.02
-"""At the tiny run's own rate, Muon would learn too little for the checks."""
-MOST_RANKS = 2
-"""The ranks of a trial's island, if there are enough GPUs."""
-TIED = "model.tie_embeddings"
-
-_OF_THE_UPDATE = ("optimizer.", "loss.z_loss", "training.dtype", "training.max_norm")
-_OF_THE_KERNELS = (
-    "activation_checkpoint.mode",
-    "compile.",
-    "model.converters",
-    "optimizer.implementation",
-    "quantize.linear.",
-    "training.disable_cuda_graphs",
-    "training.enable_cpu_offload",
-    "training.mixed_precision_",
-)
-"""Prefixes of the keys that apply. The reference run on the CPU leaves out those of the kernels."""
 
 
 def applies(key: str) -> bool:
@@ -202,9 +199,8 @@ def own_settings(run: RunConfig, written: Collection[str], per_pass: int = 0) ->
     values["optimizer.param_groups"] = _matching_groups(run, tiny, is_tied=TIED in values)
     if run.optimizer.name == "Muon":
         values["optimizer.lr"] = MUON_LR
-    explicit = {"training.mixed_precision_param"} & {
-        *written
-    }  # a CPU ignores this default, unless it is written
+    # A CPU ignores this default, unless it is written.
+    explicit = {"training.mixed_precision_param"}.intersection(written)
     return {key: value for key, value in values.items() if key in explicit or value != get(tiny, key)}
 
 
