@@ -43,10 +43,10 @@ LOST = "its history has lost against one with more tokens, with which the run ha
 
 Average = int | Literal["auto"]
 
-DEFAULT_SHARE = Fraction(1, 3)
+AVERAGED_SHARE = Fraction(1, 3)
 """The share of the run's own steps that "auto" covers. A count would not do, because older milestones are further apart."""
-WIDEST_SHARE = 0.6
-"""A window that covers more than this share of the steps gets a warning."""
+WIDEST_AVERAGED_SHARE = 0.6
+"""A mean that covers more than this share of the steps gets a warning."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -351,7 +351,7 @@ def newest_mean(
     steps = [one.step for one in history]
     began = first_step(last.outer["outer"])
     if count == "auto":
-        count = sum(each - began >= (1 - DEFAULT_SHARE) * (last.step - began) for each in steps)
+        count = sum(each - began >= (1 - AVERAGED_SHARE) * (last.step - began) for each in steps)
     if count > len(history):
         raise UserError(
             f"--average: {last.folder.parent} has only {len(history)} milestone(s) of this history, of steps {steps}; "
@@ -367,7 +367,7 @@ def newest_mean(
 def _average_caveat(steps: Sequence[int], began: int) -> str:
     if len(steps) == 1:
         return f"only the milestone of step {steps[0]} is used; a mean needs more of them in the latest third of the run"
-    if steps[0] - began < (1 - WIDEST_SHARE) * (steps[-1] - began):
+    if steps[0] - began < (1 - WIDEST_AVERAGED_SHARE) * (steps[-1] - began):
         return (
             f"the milestone of step {steps[0]} is so much older than that of step {steps[-1]} that their mean is "
             "likely to be worse than a narrower one; give --average auto"

@@ -41,7 +41,7 @@ ENCODE_S, DECODE_S, OUTER_STEP_S = 1.2e-9, 0.4e-9, 1.0e-9
 HASH_S = 0.6e-9
 """Seconds per parameter for XXH3 on a Xeon. The gateways hash one after another, so more of them do not help."""
 SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
-"""The same for top-k codecs with error feedback, at a density of a few percent."""
+"""`ENCODE_S` and `DECODE_S` for top-k codecs with error feedback, at a density of a few percent."""
 GOOD_UTILIZATION = 0.95
 
 MERGE_RULE = "merge rule"

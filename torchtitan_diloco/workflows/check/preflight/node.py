@@ -49,7 +49,7 @@ AMD = Path("/sys/class/kfd/kfd/topology/nodes")
 """The AMD kernel driver's list of CPUs and GPUs."""
 BAD = "exclude this node (sbatch --exclude) and report it to the site"
 
-DEVICES = Path("/sys/class/cxi")
+SLINGSHOT_DEVICES = Path("/sys/class/cxi")
 """The kernel's list of Slingshot adapters."""
 _INSTALL_PLUGIN = (
     "load the site's aws-ofi-nccl or aws-ofi-rccl module in slurm.setup, or build slurm.image on the site's image "
@@ -282,7 +282,7 @@ def site_fabric_probes(job: Job) -> list[Probe]:
 
 
 def _node_fabric_probes(nodes: int) -> list[Probe]:
-    slingshot = DEVICES.exists() or _names_slingshot(os.environ.get("NCCL_SOCKET_IFNAME", ""))
+    slingshot = SLINGSHOT_DEVICES.exists() or _names_slingshot(os.environ.get("NCCL_SOCKET_IFNAME", ""))
     return [_fabric_probe(nodes, deferred=False)] if slingshot else []
 
 
