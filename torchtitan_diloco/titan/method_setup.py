@@ -1,4 +1,4 @@
-"""Build a method's dependencies from a constructed trainer."""
+"""Connect a constructed trainer to its method: build the setup, report the start to monitoring, and restore the state."""
 
 import json
 import logging
@@ -54,66 +54,9 @@ from torchtitan_diloco.util.units import epoch_seconds
 
 logger = logging.getLogger(__name__)
 
-# JOINED monitoring
-# Connect a trainer to `status` and the dashboard.
-
-JOB_NODES = "DILOCO_JOB_NODES"
-
-
-def site_name(config: IslandTrainerConfig) -> str:
-    return config.site or os.environ.get("SLURM_CLUSTER_NAME") or config.island.name
-
-
-def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
-    """Return the fields of the `start` event."""
-    steps = None if config.token_budget else config.training.steps
-    has_slots = method_traits(config.semi_sync.method).has_slots
-    own_sync_every = config.island.own_sync_every if has_slots else None
-    return {
-        "method": config.semi_sync.method,
-        "num_islands": config.semi_sync.num_islands,
-        "site": site_name(config) or None,
-        "async_checkpoint": config.checkpoint.async_mode != "disabled",
-        "transport": config.transport.kind,
-        "sync_every": config.island.own_sync_every or config.semi_sync.sync_every,
-        "fragments": config.semi_sync.fragment_count,
-        "overlap": config.semi_sync.overlap,
-        "optimizer": config.inner_settings,
-        "package_version": __version__,
-        "weighting": merge_weight(config.semi_sync.merge, config.semi_sync.outer),
-        "deadline": epoch_seconds(os.environ.get("SLURM_JOB_END_TIME", "")),
-        "jobs_left": int(jobs) if (jobs := os.environ.get(JOBS_LEFT, "")).isdecimal() else None,
-        "run_steps": steps,
-        "last_step": steps and own_steps(steps, config.semi_sync.sync_every, own_sync_every),
-        **_allocation(),
-    }
-
-
-def _allocation() -> dict[str, Any]:
-    """Describe the island's Slurm job. The islands of `run` share theirs, so none of them is billed for it."""
-    # Our batch script sets SLURM_JOB_NUM_NODES to the nodes that train, which may be fewer than it holds.
-    nodes = os.environ.get(JOB_NODES) or os.environ.get("SLURM_JOB_NUM_NODES", "")
-    if LAUNCHER_PID in os.environ or not nodes.isdecimal():
-        return {}
-    began = os.environ.get(QUEUED, "").partition(" ")[2] or os.environ.get("SLURM_JOB_START_TIME", "")
-    return {"nodes": int(nodes), "job_start": epoch_seconds(began)}
-
-
-def start_reporter(config: IslandTrainerConfig, run_id: str, trace: Trace) -> Reporter | None:
-    """Start reporting, if this rank writes the events and the run has a hub."""
-    transport = config.transport
-    if trace.folder is None or not has_hub(transport):
-        return None
-    member = Member(trace.island, trace.incarnation)
-    return Reporter(
-        transport, run_id, member, trace.folder, partial(trace.alert, source="hub"), trace.unwritten
-    )
-
-
-# JOINED method_setup
-
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 """Environment variable by which a launcher names the run; without it `job.name` does."""
+JOB_NODES = "DILOCO_JOB_NODES"
 
 
 def build_setup(
@@ -270,3 +213,53 @@ def restore_method(
         allocate = method.allocate if isinstance(method, OuterLoop) else None
         checkpoints.restore_outer(step, method.restore, gateway, required, allocate)
     return step
+
+
+def site_name(config: IslandTrainerConfig) -> str:
+    return config.site or os.environ.get("SLURM_CLUSTER_NAME") or config.island.name
+
+
+def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
+    """Return the fields of the `start` event, which `status` and the dashboard show."""
+    steps = None if config.token_budget else config.training.steps
+    has_slots = method_traits(config.semi_sync.method).has_slots
+    own_sync_every = config.island.own_sync_every if has_slots else None
+    return {
+        "method": config.semi_sync.method,
+        "num_islands": config.semi_sync.num_islands,
+        "site": site_name(config) or None,
+        "async_checkpoint": config.checkpoint.async_mode != "disabled",
+        "transport": config.transport.kind,
+        "sync_every": config.island.own_sync_every or config.semi_sync.sync_every,
+        "fragments": config.semi_sync.fragment_count,
+        "overlap": config.semi_sync.overlap,
+        "optimizer": config.inner_settings,
+        "package_version": __version__,
+        "weighting": merge_weight(config.semi_sync.merge, config.semi_sync.outer),
+        "deadline": epoch_seconds(os.environ.get("SLURM_JOB_END_TIME", "")),
+        "jobs_left": int(jobs) if (jobs := os.environ.get(JOBS_LEFT, "")).isdecimal() else None,
+        "run_steps": steps,
+        "last_step": steps and own_steps(steps, config.semi_sync.sync_every, own_sync_every),
+        **_allocation(),
+    }
+
+
+def _allocation() -> dict[str, Any]:
+    """Describe the island's Slurm job. The islands of `run` share theirs, so none of them is billed for it."""
+    # Our batch script sets SLURM_JOB_NUM_NODES to the nodes that train, which may be fewer than it holds.
+    nodes = os.environ.get(JOB_NODES) or os.environ.get("SLURM_JOB_NUM_NODES", "")
+    if LAUNCHER_PID in os.environ or not nodes.isdecimal():
+        return {}
+    began = os.environ.get(QUEUED, "").partition(" ")[2] or os.environ.get("SLURM_JOB_START_TIME", "")
+    return {"nodes": int(nodes), "job_start": epoch_seconds(began)}
+
+
+def start_reporter(config: IslandTrainerConfig, run_id: str, trace: Trace) -> Reporter | None:
+    """Start reporting, if this rank writes the events and the run has a hub."""
+    transport = config.transport
+    if trace.folder is None or not has_hub(transport):
+        return None
+    member = Member(trace.island, trace.incarnation)
+    return Reporter(
+        transport, run_id, member, trace.folder, partial(trace.alert, source="hub"), trace.unwritten
+    )

@@ -1,4 +1,4 @@
-"""TorchTitan's metrics, extended with events, logging of the last step and a single TensorBoard folder."""
+"""TorchTitan's metrics, extended with events, outer-loop scalars and curves that follow restarts, heals and rollbacks."""
 
 import logging
 import math
@@ -30,12 +30,12 @@ from torchtitan_diloco.titan.model.loss import last_stage_loss
 
 logger = logging.getLogger(__name__)
 
-# JOINED outer_metrics
-# Outer-loop scalars for TensorBoard and W&B, derived from events.
+DISCARDED = "rolled-back"
+"""Tag of a W&B run whose last steps a rollback has discarded."""
 
 
 class OuterMetrics:
-    """Aggregates the slots between two logged steps."""
+    """Derives outer-loop scalars for TensorBoard and W&B from the events of the slots between two logged steps."""
 
     def __init__(self) -> None:
         self._sums: Counter[str] = Counter()
@@ -72,12 +72,11 @@ class OuterMetrics:
         return scalars
 
 
-# JOINED curves
-# TensorBoard logging with one folder for all incarnations of an island and one value per step.
-
-
 class Curves(upstream.TensorBoardLogger):
-    """Steps that are trained again, after a restart or a heal, replace what was logged for them before."""
+    """TensorBoard logging with one folder for all incarnations of an island, and one value per step.
+
+    Steps that are trained again, after a restart or a heal, replace what was logged for them before.
+    """
 
     def __init__(self, folder: str, tag: str | None = None) -> None:
         self.folder, self.tag = folder, tag
@@ -117,18 +116,12 @@ class Curves(upstream.TensorBoardLogger):
                 super().close()
 
 
-# JOINED wandb_curves
-# W&B logging that follows rollbacks.
-#
-# W&B ignores every step below the highest that a run has, and cannot rewind an offline run. So the island continues in a
-# new W&B run, which begins with a copy of the surviving steps.
-
-DISCARDED = "rolled-back"
-"""Tag of a W&B run whose last steps a rollback has discarded."""
-
-
 class WandbCurves(upstream.BaseLogger):
-    """Wraps the logger that ``build`` makes from the W&B environment variables."""
+    """W&B logging that follows rollbacks. Wraps the logger that ``build`` makes from the W&B environment variables.
+
+    W&B ignores every step below the highest that a run has, and cannot rewind an offline run. So the island continues in a
+    new W&B run, which begins with a copy of the surviving steps.
+    """
 
     def __init__(self, writer: WandbWriter, build: Callable[[], upstream.BaseLogger]) -> None:
         self._writer, self._build = writer, build
@@ -166,9 +159,6 @@ class WandbCurves(upstream.BaseLogger):
     def close(self) -> None:
         self._history.close()
         self._logger.close()
-
-
-# JOINED metrics
 
 
 class IslandMetrics(MetricsProcessor):

@@ -1,9 +1,4 @@
-"""Hand ``[[optimizer.param_groups]]`` to TorchTitan's optimizer container.
-
-TorchTitan searches its patterns in names that depend on its version and on wrappers such as activation checkpointing, and
-fails if a pipeline stage has no match. So the user's patterns are searched in the canonical names, and TorchTitan gets the
-parameters that they select on each stage.
-"""
+"""Extend TorchTitan's optimizer containers with the file's parameter groups and a schedule that follows run progress."""
 
 import logging
 import re
@@ -27,11 +22,14 @@ from torchtitan_diloco.util.versions import V04
 
 logger = logging.getLogger(__name__)
 
-# JOINED optimizers
-
 
 class GroupedOptimizers(OptimizersContainer):
-    """Splits TorchTitan's single parameter group. The unmatched parameters come first, since their rate is logged."""
+    """Splits TorchTitan's single parameter group by ``[[optimizer.param_groups]]``.
+
+    TorchTitan searches its patterns in names that depend on its version and on wrappers such as activation checkpointing,
+    and fails if a pipeline stage has no match. So the user's patterns are searched in the canonical names, and TorchTitan
+    gets the parameters that they select on each stage. The unmatched parameters come first, since their rate is logged.
+    """
 
     @dataclass(kw_only=True, slots=True)
     class Config(OptimizersContainer.Config):
@@ -122,10 +120,6 @@ def container_options(config: RunConfig, container: type, groups: int) -> dict[s
             f"{SETTING}: {container.__qualname__} does not support parameter groups; remove the tables"
         )
     return {"settings": config.optimizer}
-
-
-# JOINED lr_schedule
-# The learning rate as a function of run progress.
 
 
 def require_lambda_schedule(schedulers: LRSchedulersContainer) -> None:

@@ -1,4 +1,4 @@
-"""Fill TorchTitan's config dataclasses from TOML sections."""
+"""Fill TorchTitan's config dataclasses from TOML sections, and report the values that they reject as user errors."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -10,8 +10,6 @@ from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import CheckpointConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, class_of, extended, is_own, stock_base
-
-# JOINED sections
 
 
 def config_class(component: type) -> Any:
@@ -121,10 +119,6 @@ def require_dataset(section: str, name: str, registered: Collection[str]) -> Non
             f'{section}.dataset: "{name}" is not among TorchTitan\'s DATASETS, which are {", ".join(registered)}; '
             "register it in the module of job.base"
         )
-
-
-# JOINED errors
-# Convert TorchTitan's configuration errors into user errors.
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Trainer settings that an island adds to TorchTitan's configuration."""
+"""Trainer settings that an island adds to TorchTitan's configuration, or applies differently."""
 
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -18,8 +18,6 @@ from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.config.schema.run import BaseCalls
 from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.titan.api import DIMS, ParallelDims, Trainer
-
-# JOINED trainer_config
 
 
 @dataclass(kw_only=True, slots=True)
@@ -82,13 +80,12 @@ class IslandTrainerConfig(Trainer.Config):
     """What the island wraps, replaces or changes in the config of the user's function; empty without such a function."""
 
 
-# JOINED train_timeout
-# Applies ``comm.train_timeout_seconds`` after the first step of a process, whatever that step's number.
-
-
 @dataclass(slots=True)
 class TrainTimeout:
-    """TorchTitan applies it at ``loaded_step + 1`` only, which an island skips when it heals or catches up."""
+    """Applies ``comm.train_timeout_seconds`` after the first step of a process, whatever that step's number.
+
+    TorchTitan applies it at ``loaded_step + 1`` only, which an island skips when it heals or catches up.
+    """
 
     seconds: float
     dims: ParallelDims

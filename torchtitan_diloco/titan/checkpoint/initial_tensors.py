@@ -1,7 +1,10 @@
-"""Decide from the headers which stored tensor becomes which parameter. The commands' checks and the load share the answer.
+"""Decide from the headers of initial weights which stored tensor becomes which parameter.
 
 Loading asks only for the model's own tensors. Without a scale, a bias or an output layer that the weights were trained
 with, the model computes something else, so such weights are refused.
+
+The commands' checks and the load share the answer. Since commands use this module, it imports torch only for a checkpoint
+in TorchTitan's format, and to compare a tied model's output layer with its embedding, whose equality no header shows.
 """
 
 import json
@@ -23,10 +26,7 @@ from torchtitan_diloco.store.folder import MILESTONES, step_folders, step_of
 from torchtitan_diloco.store.milestones import is_milestone
 from torchtitan_diloco.util.units import first_names
 
-# JOINED weight_files
-# Find the files of initial weights, and read the names and shapes of their tensors from the headers.
-#
-# Commands use this module, so it imports torch only for a checkpoint in TorchTitan's format.
+Shapes = Mapping[str, tuple[int, ...]]
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
@@ -36,6 +36,49 @@ MAX_HEADER_BYTES = 100_000_000
 _LFS_POINTER = b"version https://git-lfs"
 _PIECES = "DCP_SHARDING_INFO"
 """Metadata of a file in which one rank has saved its pieces of the tensors, with their offsets."""
+
+IGNORE = "checkpoint.initial_load_ignore"
+
+HEAD = "lm_head.weight"
+EMBEDDING = "tok_embeddings.weight"
+FP8_BLOCK = [128, 128]
+"""The only block size that TorchTitan dequantizes."""
+
+_HARMLESS = re.compile(
+    r"(inv_freq|freqs_cis|rope\.cache|_extra_state|(tokens_per_expert|expert_bias)(_E)?|e_score_correction_bias)$"
+)
+"""Buffers that the model computes, and the routing bias, which only ``model.expert_bias = false`` removes."""
+_MATRIX = re.compile(r"(weight|weight_packed|_blocks)$")
+_UNQUANTIZED = ("F64", "F32", "F16", "BF16")
+_DEQUANTIZED = re.compile(r"_(scale_inv|blocks|scales)$")
+"""Tensors that TorchTitan's readers of FP8 and MXFP4 weights consume."""
+_QUANTIZED_RELEASE = re.compile(
+    r"([\w.-]+?)[-_.](?:fp8|(?:mx|nv)fp4|awq|gptq|bnb|int[48]|w[48]a\d+)", re.IGNORECASE
+)
+_OTHER_STATES = ("optimizer.", "lr_scheduler.", "dataloader.", "train_state.", "ema.")
+_LAYER = re.compile(r"(?:^|\.)(?:layers|h)\.(\d+)\.")
+ROWS = 4096
+"""Rows that are compared at a time, since a login node has little memory."""
+
+DATA_RESTARTS = Finding(
+    "the data is read from its beginning, since the position of TorchTitan 0.2's loader cannot be restored",
+    "use other data to avoid repeats",
+)
+
+_RENAMED = {
+    r"^output\.": "lm_head.",
+    r"\.attention\.(w[qkv])\.": r".attention.qkv_linear.\1.",
+    r"\.moe\.experts\.(w[13])$": r".moe.routed_experts.inner_experts.\1_EFD",
+    r"\.moe\.experts\.w2$": ".moe.routed_experts.inner_experts.w2_EDF",
+    r"\.moe\.expert_bias$": ".moe.expert_bias_E",
+}
+_MARKS = {
+    "deepseek_v3": ".attention.wkv_a.",
+    "gpt_oss": ".attention.sinks",
+    "qwen3": ".attention.q_norm.",
+    "llama4": ".moe.",
+}
+"""Part of a tensor's name that Llama 3 and the later families in this table do not have."""
 
 
 class Unchecked(UserError):
@@ -49,6 +92,38 @@ class Header:
     shape: tuple[int, ...]
     dtype: str = ""
     file: Path | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wanted:
+    """What a run asks of its initial weights.
+
+    Attributes:
+        shapes: The model's tensors, named as in the weights' format. If they are unknown, only the files are checked.
+        ignored: The patterns in `IGNORE`.
+        dequantizes: Whether the model's reader will multiply quantized weights by their scales.
+        saved_name: Converts another stored name that ``transformers`` loads to the one in ``shapes``.
+    """
+
+    shapes: Shapes = field(default_factory=dict)
+    ignored: Collection[str] = ()
+    dequantizes: bool = False
+    saved_name: Callable[[str], str] = str
+
+
+@dataclass(frozen=True, slots=True)
+class InitialWeights:
+    """How to load initial weights.
+
+    Attributes:
+        sources: The stored name of each of the model's tensors.
+        warning: What is left out, or "".
+        files: The safetensors files to read.
+    """
+
+    sources: dict[str, str]
+    warning: str
+    files: Collection[Path] = ()
 
 
 def require_checkpoint(folder: Path, in_hf: bool) -> None:
@@ -211,167 +286,6 @@ def _unreadable(file: Path, error: OSError) -> UserError:
     return Unchecked(f"{SETTING}: {file} cannot be read ({os_reason(error)}); make it readable")
 
 
-# JOINED tied_weights
-# Require that a tied model's stored output layer equals its embedding, which no header shows. Imports torch on use.
-
-HEAD = "lm_head.weight"
-ROWS = 4096
-"""Rows that are compared at a time, since a login node has little memory."""
-
-
-def require_equal_safetensors(folder: Path, stored: Mapping[str, Header], embedding: str) -> None:
-    """Raise UserError if `HEAD` differs from ``embedding``."""
-    from safetensors import SafetensorError, safe_open
-
-    try:
-        with (
-            safe_open(stored[HEAD].file, "pt") as heads,
-            safe_open(stored[embedding].file, "pt") as embeddings,
-        ):
-            first = heads.get_slice(HEAD)
-            second = embeddings.get_slice(embedding)
-            count = first.get_shape()[0]
-            blocks = (slice(start, min(start + ROWS, count)) for start in range(0, count, ROWS))
-            is_equal = first.get_shape() == second.get_shape() and all(
-                first[rows].float().equal(second[rows].float()) for rows in blocks
-            )
-    except (OSError, SafetensorError) as error:
-        raise UserError(f"{SETTING}: {folder} is damaged ({error}); copy it again") from error
-    if not is_equal:
-        raise _untied(str(folder), HEAD, embedding)
-
-
-def require_equal_dcp(folder: str, stored: Mapping[str, Header], head: str, embedding: str) -> None:
-    """Raise UserError if two tensors of a checkpoint in TorchTitan's format differ."""
-    import torch
-    import torch.distributed.checkpoint as dcp
-
-    state = {name: torch.empty(stored[name].shape, dtype=torch.float32) for name in (head, embedding)}
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message="torch.distributed is")
-        try:
-            dcp.load(state, checkpoint_id=folder, no_dist=True)
-        except dcp.CheckpointException as error:
-            raise UserError(f"{SETTING}: {folder} is damaged; copy it again") from error
-    if not state[head].equal(state[embedding]):
-        raise _untied(folder, head, embedding)
-
-
-def _untied(folder: str, head: str, embedding: str) -> UserError:
-    return UserError(
-        f"{SETTING}: the model ties its output layer to the embedding, but {head} in {folder} differs from "
-        f"{embedding}; set model.tie_embeddings = false, and tie_word_embeddings in any config.json there"
-    )
-
-
-# JOINED titan_02
-# Recognize a checkpoint of TorchTitan 0.2, and translate the names of its tensors to those of 0.3.
-
-DATA_RESTARTS = Finding(
-    "the data is read from its beginning, since the position of TorchTitan 0.2's loader cannot be restored",
-    "use other data to avoid repeats",
-)
-
-_RENAMED = {
-    r"^output\.": "lm_head.",
-    r"\.attention\.(w[qkv])\.": r".attention.qkv_linear.\1.",
-    r"\.moe\.experts\.(w[13])$": r".moe.routed_experts.inner_experts.\1_EFD",
-    r"\.moe\.experts\.w2$": ".moe.routed_experts.inner_experts.w2_EDF",
-    r"\.moe\.expert_bias$": ".moe.expert_bias_E",
-}
-_MARKS = {
-    "deepseek_v3": ".attention.wkv_a.",
-    "gpt_oss": ".attention.sinks",
-    "qwen3": ".attention.q_norm.",
-    "llama4": ".moe.",
-}
-"""Part of a tensor's name that Llama 3 and the later families in this table do not have."""
-
-
-def is_titan_02(keys: Collection[str]) -> bool:
-    """Return whether these are the keys of a TorchTitan 0.2 checkpoint. Later versions renamed the output layer."""
-    return "output.weight" in keys and "lm_head.weight" not in keys
-
-
-def current_name(name: str) -> str:
-    for old, new in _RENAMED.items():
-        name = re.sub(old, new, name)
-    return name
-
-
-def require_family(folder: str, stored: Collection[str], wanted: Collection[str]) -> None:
-    """Raise UserError unless the ``stored`` tensors are Llama 3's or Qwen3's, and of the family of any ``wanted`` ones."""
-    family = _family(stored)
-    problem = f"{SETTING}: {folder} holds a {family} model of TorchTitan 0.2"
-    if family not in FAMILIES:
-        raise UserError(
-            f"{problem}, and only {' and '.join(FAMILIES)} can be read; convert it with that version's convert_to_hf.py, "
-            "and set checkpoint.initial_load_in_hf = true"
-        )
-    if wanted and _family(wanted) != family:
-        raise UserError(f'{problem}; set model.name = "{family}"')
-
-
-def _family(names: Collection[str]) -> str:
-    return next((family for family, mark in _MARKS.items() if any(mark in name for name in names)), "llama3")
-
-
-# JOINED initial_tensors
-
-IGNORE = "checkpoint.initial_load_ignore"
-EMBEDDING = "tok_embeddings.weight"
-FP8_BLOCK = [128, 128]
-"""The only block size that TorchTitan dequantizes."""
-
-Shapes = Mapping[str, tuple[int, ...]]
-
-_HARMLESS = re.compile(
-    r"(inv_freq|freqs_cis|rope\.cache|_extra_state|(tokens_per_expert|expert_bias)(_E)?|e_score_correction_bias)$"
-)
-"""Buffers that the model computes, and the routing bias, which only ``model.expert_bias = false`` removes."""
-_MATRIX = re.compile(r"(weight|weight_packed|_blocks)$")
-_UNQUANTIZED = ("F64", "F32", "F16", "BF16")
-_DEQUANTIZED = re.compile(r"_(scale_inv|blocks|scales)$")
-"""Tensors that TorchTitan's readers of FP8 and MXFP4 weights consume."""
-_QUANTIZED_RELEASE = re.compile(
-    r"([\w.-]+?)[-_.](?:fp8|(?:mx|nv)fp4|awq|gptq|bnb|int[48]|w[48]a\d+)", re.IGNORECASE
-)
-_OTHER_STATES = ("optimizer.", "lr_scheduler.", "dataloader.", "train_state.", "ema.")
-_LAYER = re.compile(r"(?:^|\.)(?:layers|h)\.(\d+)\.")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
-    """What a run asks of its initial weights.
-
-    Attributes:
-        shapes: The model's tensors, named as in the weights' format. If they are unknown, only the files are checked.
-        ignored: The patterns in `IGNORE`.
-        dequantizes: Whether the model's reader will multiply quantized weights by their scales.
-        saved_name: Converts another stored name that ``transformers`` loads to the one in ``shapes``.
-    """
-
-    shapes: Shapes = field(default_factory=dict)
-    ignored: Collection[str] = ()
-    dequantizes: bool = False
-    saved_name: Callable[[str], str] = str
-
-
-@dataclass(frozen=True, slots=True)
-class InitialWeights:
-    """How to load initial weights.
-
-    Attributes:
-        sources: The stored name of each of the model's tensors.
-        warning: What is left out, or "".
-        files: The safetensors files to read.
-    """
-
-    sources: dict[str, str]
-    warning: str
-    files: Collection[Path] = ()
-
-
 def match_safetensors(folder: Path, wanted: Wanted) -> InitialWeights:
     """Match Hugging Face weights to the model, as transformers would. Raises UserError.
 
@@ -502,3 +416,77 @@ def _layer_of(name: str) -> int:
 
 def _is_within(name: str, patterns: Collection[str]) -> bool:
     return any(fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*") for pattern in patterns)
+
+
+def require_equal_safetensors(folder: Path, stored: Mapping[str, Header], embedding: str) -> None:
+    """Raise UserError if `HEAD` differs from ``embedding``."""
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        with (
+            safe_open(stored[HEAD].file, "pt") as heads,
+            safe_open(stored[embedding].file, "pt") as embeddings,
+        ):
+            first = heads.get_slice(HEAD)
+            second = embeddings.get_slice(embedding)
+            count = first.get_shape()[0]
+            blocks = (slice(start, min(start + ROWS, count)) for start in range(0, count, ROWS))
+            is_equal = first.get_shape() == second.get_shape() and all(
+                first[rows].float().equal(second[rows].float()) for rows in blocks
+            )
+    except (OSError, SafetensorError) as error:
+        raise UserError(f"{SETTING}: {folder} is damaged ({error}); copy it again") from error
+    if not is_equal:
+        raise _untied(str(folder), HEAD, embedding)
+
+
+def require_equal_dcp(folder: str, stored: Mapping[str, Header], head: str, embedding: str) -> None:
+    """Raise UserError if two tensors of a checkpoint in TorchTitan's format differ."""
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    state = {name: torch.empty(stored[name].shape, dtype=torch.float32) for name in (head, embedding)}
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", message="torch.distributed is")
+        try:
+            dcp.load(state, checkpoint_id=folder, no_dist=True)
+        except dcp.CheckpointException as error:
+            raise UserError(f"{SETTING}: {folder} is damaged; copy it again") from error
+    if not state[head].equal(state[embedding]):
+        raise _untied(folder, head, embedding)
+
+
+def _untied(folder: str, head: str, embedding: str) -> UserError:
+    return UserError(
+        f"{SETTING}: the model ties its output layer to the embedding, but {head} in {folder} differs from "
+        f"{embedding}; set model.tie_embeddings = false, and tie_word_embeddings in any config.json there"
+    )
+
+
+def is_titan_02(keys: Collection[str]) -> bool:
+    """Return whether these are the keys of a TorchTitan 0.2 checkpoint. Later versions renamed the output layer."""
+    return "output.weight" in keys and "lm_head.weight" not in keys
+
+
+def current_name(name: str) -> str:
+    """Translate the name of a tensor of TorchTitan 0.2 to that of 0.3."""
+    for old, new in _RENAMED.items():
+        name = re.sub(old, new, name)
+    return name
+
+
+def require_family(folder: str, stored: Collection[str], wanted: Collection[str]) -> None:
+    """Raise UserError unless the ``stored`` tensors are Llama 3's or Qwen3's, and of the family of any ``wanted`` ones."""
+    family = _family(stored)
+    problem = f"{SETTING}: {folder} holds a {family} model of TorchTitan 0.2"
+    if family not in FAMILIES:
+        raise UserError(
+            f"{problem}, and only {' and '.join(FAMILIES)} can be read; convert it with that version's convert_to_hf.py, "
+            "and set checkpoint.initial_load_in_hf = true"
+        )
+    if wanted and _family(wanted) != family:
+        raise UserError(f'{problem}; set model.name = "{family}"')
+
+
+def _family(names: Collection[str]) -> str:
+    return next((family for family, mark in _MARKS.items() if any(mark in name for name in names)), "llama3")

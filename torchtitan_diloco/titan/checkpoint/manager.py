@@ -68,45 +68,12 @@ from torchtitan_diloco.util.runtime import follow, report_only
 
 logger = logging.getLogger(__name__)
 
-# JOINED checkpoint_group
-# Run TorchTitan's synchronous saves and loads on the checkpoint process group.
-#
-# TorchTitan passes no group to DCP. Ranks would wait for each other's disks in an NCCL collective, under the training timeout.
-
-_CONSOLIDATE = "consolidate_safetensors_files_on_every_rank"
-
-
-@contextmanager
-def checkpoint_group(
-    group: dist.ProcessGroup | None,
-    writer: dcp.StorageWriter | None = None,
-    reader: dcp.StorageReader | None = None,
-) -> Iterator[None]:
-    """Pass ``group`` to the DCP calls that TorchTitan's checkpoint manager makes within the context.
-
-    ``writer`` and ``reader`` go to the calls for which TorchTitan has none.
-    """
-    namespace = vars(upstream)
-    before = {name: namespace[name] for name in ("dcp", _CONSOLIDATE)}
-
-    def save(*arguments: Any, storage_writer: dcp.StorageWriter | None = None, **named: Any) -> Any:
-        return dcp.save(*arguments, storage_writer=storage_writer or writer, process_group=group, **named)
-
-    bound = {"save": save, "load": partial(dcp.load, storage_reader=reader, process_group=group)}
-    namespace["dcp"] = SimpleNamespace(**vars(dcp) | bound)
-    namespace[_CONSOLIDATE] = partial(before[_CONSOLIDATE], process_group=group)
-    try:
-        yield
-    finally:
-        namespace.update(before)
-
-
-# JOINED manager
-
 T = TypeVar("T")
 
 OUTER = "outer"
 """Name of the outer state, alongside TorchTitan's state names."""
+
+_CONSOLIDATE = "consolidate_safetensors_files_on_every_rank"
 
 
 class IslandCheckpointManager(WarmStart):
@@ -597,6 +564,32 @@ class IslandCheckpointManager(WarmStart):
             raise UserError(
                 f"checkpoint.folder: the outer state of {step_name(step)} does not fit: {error}"
             ) from error
+
+
+@contextmanager
+def checkpoint_group(
+    group: dist.ProcessGroup | None,
+    writer: dcp.StorageWriter | None = None,
+    reader: dcp.StorageReader | None = None,
+) -> Iterator[None]:
+    """Pass ``group`` to the DCP calls that TorchTitan's checkpoint manager makes within the context.
+
+    TorchTitan passes no group to its synchronous saves and loads. Ranks would wait for each other's disks in an NCCL
+    collective, under the training timeout. ``writer`` and ``reader`` go to the calls for which TorchTitan has none.
+    """
+    namespace = vars(upstream)
+    before = {name: namespace[name] for name in ("dcp", _CONSOLIDATE)}
+
+    def save(*arguments: Any, storage_writer: dcp.StorageWriter | None = None, **named: Any) -> Any:
+        return dcp.save(*arguments, storage_writer=storage_writer or writer, process_group=group, **named)
+
+    bound = {"save": save, "load": partial(dcp.load, storage_reader=reader, process_group=group)}
+    namespace["dcp"] = SimpleNamespace(**vars(dcp) | bound)
+    namespace[_CONSOLIDATE] = partial(before[_CONSOLIDATE], process_group=group)
+    try:
+        yield
+    finally:
+        namespace.update(before)
 
 
 def _unfit_loader(checkpoint_id: str, reason: str) -> UserError:

@@ -1,4 +1,4 @@
-"""On resume, the optimizer's state comes from the checkpoint and its hyperparameters from the configuration."""
+"""Save and resume the inner optimizer: its state comes from the checkpoint, its hyperparameters from the configuration."""
 
 import logging
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -13,8 +13,6 @@ from torch.optim import Optimizer
 from torchtitan_diloco.island.staging import local
 
 logger = logging.getLogger(__name__)
-
-# JOINED optimizer_state
 
 
 def keep_hyperparameters(optimizers: Iterable[Optimizer]) -> list[str]:
@@ -52,15 +50,12 @@ def _override(
     return state | {"param_groups": groups}
 
 
-# JOINED state_precision
-# Resume an optimizer's state in the precision that it was saved in.
-#
-# ``Optimizer.load_state_dict`` casts the state to the parameter's dtype. A float32 master copy of a bfloat16 parameter would
-# then lose every small update for the rest of the run.
-
-
 def keep_state_precision(optimizer: Optimizer) -> None:
-    """Make each later ``load_state_dict`` keep the state's tensors that are more precise than their parameter."""
+    """Make each later ``load_state_dict`` keep the state's tensors that are more precise than their parameter.
+
+    ``Optimizer.load_state_dict`` casts the state to the parameter's dtype. A float32 master copy of a bfloat16 parameter
+    would then lose every small update for the rest of the run.
+    """
     saved: dict[torch.Tensor, dict[str, Any]] = {}
 
     def remember(_: Optimizer, state_dict: dict[str, Any]) -> None:
@@ -87,15 +82,13 @@ def _is_rounded(saved: Any, loaded: Any) -> bool:
     return saved.is_floating_point() and saved.dtype.itemsize > loaded.dtype.itemsize
 
 
-# JOINED empty_optimizer
-# Checkpoints of an inner optimizer without state: after non-finite values, or before a joiner's first step.
-#
-# DCP needs the same keys in every checkpoint, so such an optimizer is stored with zero moments.
-
-
 @contextmanager
 def zero_moments_if_empty(optimizers: Sequence[Optimizer]) -> Iterator[None]:
-    """Let a save allocate the missing state, and remove it again so that saving does not change the next step."""
+    """Let a save allocate the missing state, and remove it again so that saving does not change the next step.
+
+    An optimizer has no state after non-finite values, or before a joiner's first step. DCP needs the same keys in every
+    checkpoint, so such an optimizer is stored with zero moments.
+    """
     empty = [optimizer for optimizer in optimizers if not optimizer.state]
     for optimizer in empty:
         optimizer.zero_grad(set_to_none=True)  # TorchTitan allocates nothing while there are gradients

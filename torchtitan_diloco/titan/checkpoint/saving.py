@@ -1,4 +1,8 @@
-"""Finalize a checkpoint: write outer state, hash the files, commit, rename and prune."""
+"""Write a checkpoint with a hash of each file: add the outer state, hash, commit, rename and prune.
+
+The files of the distributed checkpoint (DCP) are hashed while they are written, and verified while they are read, which
+saves a pass over them.
+"""
 
 import io
 import logging
@@ -48,8 +52,6 @@ from torchtitan_diloco.util.files import files_below
 from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
-
-# JOINED saving
 
 OF_RANK = re.compile(r"__(\d+)_")
 """Prefix of DCP's per-rank file names."""
@@ -329,10 +331,6 @@ def _writes_in(folder: Path) -> bool:
     process = psutil.Process()
     open_files = (file for one in (process, *process.children()) for file in one.open_files())
     return any(folder in Path(file.path).parents for file in open_files)
-
-
-# JOINED dcp_hashing
-# Hash the files of a distributed checkpoint (DCP) while they are written and read, which saves a pass over them.
 
 
 def hashing_writer(folder: Path, hashes: dict[str, tuple[int, str]], **options: Any) -> dcp.FileSystemWriter:

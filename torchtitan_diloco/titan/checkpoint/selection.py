@@ -1,4 +1,7 @@
-"""Select the newest intact checkpoint to resume from. Unusable ones are logged and left in place."""
+"""Select the checkpoint to resume from: the newest intact one, or that of ``checkpoint.load_step``.
+
+Unusable ones are logged and left in place.
+"""
 
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -25,11 +28,11 @@ from torchtitan_diloco.titan.checkpoint.saving import OF_RANK, Ranks
 
 logger = logging.getLogger(__name__)
 
-# JOINED selection
-
 DCP_FILE = ".distcp"
 OUTER_FILE = ".safetensors"
 """Suffixes of the tensor files in a checkpoint from which training can resume."""
+
+ALERT = "load_step"
 
 
 class Damaged(Exception):
@@ -189,14 +192,10 @@ def share(files: Files, ranks: Ranks) -> Files:
     }
 
 
-# JOINED load_step
-# Tell the user when ``checkpoint.load_step`` has had no effect.
-
-ALERT = "load_step"
-
-
 class LoadStepCheck:
-    """Watches the join and the first step, in which some methods heal.
+    """Alerts the user when ``checkpoint.load_step`` has had no effect.
+
+    It watches the join and the first step, in which some methods heal.
 
     Args:
         asked: The setting; -1 if it is absent.

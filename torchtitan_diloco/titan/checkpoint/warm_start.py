@@ -53,102 +53,11 @@ from torchtitan_diloco.util.versions import V04
 
 logger = logging.getLogger(__name__)
 
-# JOINED hf_weights
-# Make TorchTitan load Hugging Face weights from the files and under the names that `match_safetensors` has chosen.
-
-
-class MatchedAdapter:
-    """Wraps a model's state dict adapter for one load."""
-
-    def __init__(self, adapter: Any, weights: InitialWeights) -> None:
-        self._adapter = adapter
-        self._weights = weights
-
-    def to_hf(self, state_dict: dict[str, Any], **options: Any) -> dict[str, Any]:
-        tensors = self._adapter.to_hf(state_dict, **options)
-        return {self._weights.sources.get(name, name): tensor for name, tensor in tensors.items()}
-
-    def from_hf(self, stored: dict[str, Any], **options: Any) -> Any:
-        names = {source: name for name, source in self._weights.sources.items()}
-        tensors = {names.get(source, source): tensor for source, tensor in stored.items()}
-        return self._adapter.from_hf(tensors, **options)
-
-    def get_hf_storage_reader(self, path: str, from_quantized: bool = False) -> Any:
-        reader = self._adapter.get_hf_storage_reader(path, from_quantized)
-        reader.fs = _ChosenFiles(self._weights.files)
-        return reader
-
-
-class _ChosenFiles(FileSystem):
-    """Lists only the chosen files. PyTorch's reader takes every file that is listed, and the last copy of a tensor wins."""
-
-    def __init__(self, files: Collection[Path]) -> None:
-        self._files = files
-
-    def ls(self, path: str | os.PathLike[str]) -> list[str]:
-        return [str(file) for file in self._files]
-
-
-# JOINED load_02
-# Load the weights and Adam's state from a checkpoint of TorchTitan 0.2, with any sharding on either side.
+PATH = "checkpoint.initial_load_path"
+_TITAN_LOGGER = "torchtitan.components.checkpointer.base" if V04 else ""
 
 _HYPERPARAMETERS = ("initial_lr", "betas", "eps", "weight_decay")
 """Loaded only so that the trainer reports those that the run changes."""
-
-
-def load_02(
-    folder: str,
-    states: Mapping[str, Any],
-    sources: Mapping[str, str],
-    held: Collection[str],
-    group: Any,
-) -> None:
-    """Load the model and the other ``states``. Call on all ranks. Raises CheckpointException.
-
-    Args:
-        sources: The stored name of each of the model's tensors.
-        held: The checkpoint's flat keys.
-    """
-    weights = dict(states[MODEL].state_dict())
-    request = {sources[name]: tensor for name, tensor in weights.items() if name in sources}
-    request |= {name: state for name, state in states.items() if name not in (MODEL, OPTIMIZER)}
-    adam = states[OPTIMIZER].state_dict() if OPTIMIZER in states else {}
-    stored_keys: dict[str, str] = {}
-    fused: dict[str, list[torch.Tensor]] = {}
-    for key, value in adam.items():
-        kind, _, rest = key.partition(".")
-        parameter, _, entry = rest.rpartition(".")
-        parts = _parts(parameter)
-        keys = [f"{OPTIMIZER}.{kind}.{sources[part]}.{entry}" for part in parts]
-        if kind == "state" and entry != "step" and len(parts) > 1:
-            fused[key] = [empty_part(value, weights[part].shape) for part in parts]
-            request |= zip(keys, fused[key], strict=True)
-        elif kind == "state" or (entry in _HYPERPARAMETERS and keys[0] in held):
-            stored_keys[key] = keys[0]
-            request[keys[0]] = value
-    dcp.load(request, checkpoint_id=folder, process_group=group)
-    states[MODEL].load_state_dict(weights)
-    for key, moments in fused.items():
-        fuse_qkv(moments, _head_dim(states[MODEL].model), adam[key])
-    if adam:
-        states[OPTIMIZER].load_state_dict(adam | {key: request[old] for key, old in stored_keys.items()})
-
-
-def _parts(parameter: str) -> list[str]:
-    """Return the names that the model's state dict has for a parameter. Only the optimizer's state stays fused."""
-    if ".wqkv." not in parameter:
-        return [parameter]
-    return [parameter.replace(".wqkv.", f".{part}.") for part in QKV]
-
-
-def _head_dim(model_parts: Collection[Any]) -> int:
-    return next(module.head_dim for _, module in qkv_modules(model_parts))
-
-
-# JOINED warm_start
-
-PATH = "checkpoint.initial_load_path"
-_TITAN_LOGGER = "torchtitan.components.checkpointer.base" if V04 else ""
 
 
 class WarmStart(CheckpointManager):
@@ -422,3 +331,86 @@ def read_by_all(folder: Path) -> dict[str, int]:
     except FileNotFoundError:
         return {}
     return run_positions(description.get("outer", description))
+
+
+class MatchedAdapter:
+    """Wraps a model's state dict adapter for one load, which uses the files and names that `match_safetensors` chose."""
+
+    def __init__(self, adapter: Any, weights: InitialWeights) -> None:
+        self._adapter = adapter
+        self._weights = weights
+
+    def to_hf(self, state_dict: dict[str, Any], **options: Any) -> dict[str, Any]:
+        tensors = self._adapter.to_hf(state_dict, **options)
+        return {self._weights.sources.get(name, name): tensor for name, tensor in tensors.items()}
+
+    def from_hf(self, stored: dict[str, Any], **options: Any) -> Any:
+        names = {source: name for name, source in self._weights.sources.items()}
+        tensors = {names.get(source, source): tensor for source, tensor in stored.items()}
+        return self._adapter.from_hf(tensors, **options)
+
+    def get_hf_storage_reader(self, path: str, from_quantized: bool = False) -> Any:
+        reader = self._adapter.get_hf_storage_reader(path, from_quantized)
+        reader.fs = _ChosenFiles(self._weights.files)
+        return reader
+
+
+class _ChosenFiles(FileSystem):
+    """Lists only the chosen files. PyTorch's reader takes every file that is listed, and the last copy of a tensor wins."""
+
+    def __init__(self, files: Collection[Path]) -> None:
+        self._files = files
+
+    def ls(self, path: str | os.PathLike[str]) -> list[str]:
+        return [str(file) for file in self._files]
+
+
+def load_02(
+    folder: str,
+    states: Mapping[str, Any],
+    sources: Mapping[str, str],
+    held: Collection[str],
+    group: Any,
+) -> None:
+    """Load the weights, Adam's state and the other ``states`` from TorchTitan 0.2, with any sharding on either side.
+
+    Call on all ranks. Raises CheckpointException.
+
+    Args:
+        sources: The stored name of each of the model's tensors.
+        held: The checkpoint's flat keys.
+    """
+    weights = dict(states[MODEL].state_dict())
+    request = {sources[name]: tensor for name, tensor in weights.items() if name in sources}
+    request |= {name: state for name, state in states.items() if name not in (MODEL, OPTIMIZER)}
+    adam = states[OPTIMIZER].state_dict() if OPTIMIZER in states else {}
+    stored_keys: dict[str, str] = {}
+    fused: dict[str, list[torch.Tensor]] = {}
+    for key, value in adam.items():
+        kind, _, rest = key.partition(".")
+        parameter, _, entry = rest.rpartition(".")
+        parts = _parts(parameter)
+        keys = [f"{OPTIMIZER}.{kind}.{sources[part]}.{entry}" for part in parts]
+        if kind == "state" and entry != "step" and len(parts) > 1:
+            fused[key] = [empty_part(value, weights[part].shape) for part in parts]
+            request |= zip(keys, fused[key], strict=True)
+        elif kind == "state" or (entry in _HYPERPARAMETERS and keys[0] in held):
+            stored_keys[key] = keys[0]
+            request[keys[0]] = value
+    dcp.load(request, checkpoint_id=folder, process_group=group)
+    states[MODEL].load_state_dict(weights)
+    for key, moments in fused.items():
+        fuse_qkv(moments, _head_dim(states[MODEL].model), adam[key])
+    if adam:
+        states[OPTIMIZER].load_state_dict(adam | {key: request[old] for key, old in stored_keys.items()})
+
+
+def _parts(parameter: str) -> list[str]:
+    """Return the names that the model's state dict has for a parameter. Only the optimizer's state stays fused."""
+    if ".wqkv." not in parameter:
+        return [parameter]
+    return [parameter.replace(".wqkv.", f".{part}.") for part in QKV]
+
+
+def _head_dim(model_parts: Collection[Any]) -> int:
+    return next(module.head_dim for _, module in qkv_modules(model_parts))

@@ -20,26 +20,6 @@ from torchtitan.tools import utils as tt_utils
 
 from torchtitan_diloco.titan.cpu.sdpa import create_boolean_mask
 
-# JOINED collectives
-# The uneven all-to-all of expert parallelism, which gloo offers only on single tensors.
-
-
-class GlooCollectives:
-    """``torch.distributed`` for TorchTitan's SPMD operators."""
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(dist, name)
-
-    def all_to_all(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: Any = None) -> None:
-        sent, sizes = torch.cat([part.flatten() for part in inputs]), [part.numel() for part in outputs]
-        received = sent.new_empty(sum(sizes))
-        dist.all_to_all_single(received, sent, sizes, [part.numel() for part in inputs], group=group)
-        for output, values in zip(outputs, received.split(sizes), strict=True):
-            output.copy_(values.view_as(output))
-
-
-# JOINED device
-
 # Objects that TorchTitan bound at import. Modules that reference them are rebound.
 _UPSTREAM: dict[str, Any] = {
     "device_type": tt_utils.device_type,
@@ -92,6 +72,23 @@ class CpuDeviceModule:
     def device_count(self) -> int:
         """Always 1, whatever the local rank."""
         return 1
+
+
+class GlooCollectives:
+    """``torch.distributed`` for TorchTitan's SPMD operators.
+
+    It adds the uneven all-to-all of expert parallelism, which gloo offers only on single tensors.
+    """
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(dist, name)
+
+    def all_to_all(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: Any = None) -> None:
+        sent, sizes = torch.cat([part.flatten() for part in inputs]), [part.numel() for part in outputs]
+        received = sent.new_empty(sum(sizes))
+        dist.all_to_all_single(received, sent, sizes, [part.numel() for part in inputs], group=group)
+        for output, values in zip(outputs, received.split(sizes), strict=True):
+            output.copy_(values.view_as(output))
 
 
 def accelerator_present() -> bool:

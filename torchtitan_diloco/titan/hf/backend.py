@@ -32,15 +32,22 @@ from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values, l
 from torchtitan_diloco.titan.utils import canonical_fqn
 from torchtitan_diloco.util.versions import V05
 
-# JOINED graphs
-# Keep the compiled layers of ``transformers`` within Dynamo's limit of graphs, beyond which a job would end.
+if TYPE_CHECKING or not V05:
+    from torchtitan.protocols.model import BaseModel
+    from torchtitan.protocols.state_dict_adapter import StateDictAdapter
+else:
+    from torchtitan.models.base.model import BaseModel
+    from torchtitan.models.base.state_dict_adapter import StateDictAdapter
 
 GRAPHS_PER_LAYER = 8
 """Dynamo's default for one function. It covers training, validation and other batch sizes."""
 
 
 def allow_graphs(layers: int) -> None:
-    """Give each layer a limit of its own. All share one function, but another window or RoPE needs other graphs."""
+    """Raise Dynamo's limit of graphs, beyond which a job would end, so that each layer has a limit of its own.
+
+    All layers share one function, but another window or RoPE needs other graphs.
+    """
     config = torch._dynamo.config
     config.recompile_limit = max(config.recompile_limit, GRAPHS_PER_LAYER * layers)
     config.accumulated_recompile_limit = max(config.accumulated_recompile_limit, config.recompile_limit)
@@ -65,12 +72,8 @@ def always_packed() -> Iterator[None]:
         masking_utils.find_packed_sequence_indices = original
 
 
-# JOINED parallel
-# Apply activation checkpointing, compilation and the backend's FSDP. The backend's own function unties the embeddings.
-
-
 def parallelize_03(model: Any, *, parallel_dims: Any, training: Any, parallelism: Any, **options: Any) -> Any:
-    """The ``parallelize_fn`` for TorchTitan 0.3."""
+    """Apply activation checkpointing, compilation and FSDP, as the ``parallelize_fn`` for TorchTitan 0.3."""
     from torchtitan.distributed.compile import apply_compile
 
     if options["ac_config"] is not None:
@@ -94,7 +97,7 @@ def parallelize_03(model: Any, *, parallel_dims: Any, training: Any, parallelism
 def parallelize_05(
     model: Any, *, parallelism_context: Any, precision: Any, parallelism: Any, **options: Any
 ) -> Any:
-    """The model's method ``parallelize`` for TorchTitan 0.5."""
+    """Apply activation checkpointing and FSDP, as the model's method ``parallelize`` for TorchTitan 0.5."""
     if options["activation_remat"] is not None:
         convert_hf_to_module(model.layers)
         options["activation_remat"].apply(model)
@@ -110,6 +113,7 @@ def parallelize_05(
 
 
 def _shard(model: Any, dims: Any, parallelism: Any, dtypes: tuple[str, str], **options: Any) -> None:
+    """Apply only the backend's FSDP, because its whole parallelization function unties the embeddings."""
     allow_graphs(len(model.layers))  # transformers compiles FlexAttention even without compile.enable
     apply_fsdp(
         model,
@@ -120,16 +124,6 @@ def _shard(model: Any, dims: Any, parallelism: Any, dtypes: tuple[str, str], **o
         reshard_after_forward_policy=parallelism.fsdp_reshard_after_forward,
         **options,
     )
-
-
-# JOINED backend
-
-if TYPE_CHECKING or not V05:
-    from torchtitan.protocols.model import BaseModel
-    from torchtitan.protocols.state_dict_adapter import StateDictAdapter
-else:
-    from torchtitan.models.base.model import BaseModel
-    from torchtitan.models.base.state_dict_adapter import StateDictAdapter
 
 
 class Adapter(StateDictAdapter):

@@ -1,4 +1,7 @@
-"""Build the installed ``transformers``' own classes from the content of a config.json. No other code is run."""
+"""Build the installed ``transformers``' own classes from a config.json, and check that the backend can train them.
+
+No other code is run.
+"""
 
 import json
 from collections.abc import Callable
@@ -15,9 +18,17 @@ from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig
 from torchtitan_diloco.util.units import first_names
 from torchtitan_diloco.util.versions import installed
 
-# JOINED building
-
 Fields = dict[str, Any]
+
+_PARTS = (
+    ("model.embed_tokens",),
+    ("model.layers",),
+    ("model.norm", "model.final_layernorm"),
+    ("model.rotary_emb",),
+    ("lm_head",),
+)
+"""The modules that TorchTitan's backend shards and runs, each with the paths at which it looks."""
+OTHER_MODEL = "choose a dense decoder such as Gemma 3, OLMo 2, Mistral, Qwen2 or SmolLM3"
 
 
 def loaded_config(fields: Fields) -> Any:
@@ -68,22 +79,11 @@ def brief(error: Exception) -> str:
     return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
 
 
-# JOINED structure
-# Find what in a model's structure keeps the backend from training it. The model is built on the meta device.
-
-_PARTS = (
-    ("model.embed_tokens",),
-    ("model.layers",),
-    ("model.norm", "model.final_layernorm"),
-    ("model.rotary_emb",),
-    ("lm_head",),
-)
-"""The modules that TorchTitan's backend shards and runs, each with the paths at which it looks."""
-OTHER_MODEL = "choose a dense decoder such as Gemma 3, OLMo 2, Mistral, Qwen2 or SmolLM3"
-
-
 def obstacle(fields: Fields) -> str:
-    """Return the cause and its remedy, or "" if the model is a dense decoder with the modules of a Llama."""
+    """Return what in the model's structure keeps the backend from training it, with the remedy.
+
+    The result is "" for a dense decoder with the modules of a Llama. The model is built on the meta device.
+    """
     kind = fields["model_type"]
     if kind not in CONFIG_MAPPING or CONFIG_MAPPING[kind] not in MODEL_FOR_CAUSAL_LM_MAPPING:
         return (

@@ -1,4 +1,8 @@
-"""Compare the model that would train with ``transformers`` itself, on a shrunk copy of its config."""
+"""Compare the logits of models of ``transformers``, on shrunk copies of their configs.
+
+The copies are tiny but keep every option of a config.json, so a comparison takes a moment. `require_same_logits` compares
+the model that would train with ``transformers`` itself, and `effective_changes` compares two configs.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -17,116 +21,20 @@ from torchtitan_diloco.titan.hf.building import OTHER_MODEL, Fields, brief, caus
 from torchtitan_diloco.util.units import first_names
 from torchtitan_diloco.util.versions import V05
 
-# JOINED sizes
-# Find sizes that do not fit each other, which a shrunk copy cannot show. The model runs on the meta device.
-
-_TOKENS = 3
-
-
-def misfit(fields: Fields, small: Fields) -> str:
-    """Return the cause and its remedy, or "" if the model runs at its own sizes. ``small`` is its shrunk copy."""
-    failure = _failure(fields)
-    # The copy runs with values. If it fails without them, the cause is the meta device.
-    if not failure or _failure(small):
-        return ""
-    shape = hf_config.shape(fields)
-    return (
-        f"transformers itself cannot run it with hidden_size {shape.dim}, {shape.n_heads} attention heads of size "
-        f"{shape.head_dim} and {shape.n_kv_heads} key-value heads ({failure}); correct the sizes in its config.json"
-    )
-
-
-def _failure(fields: Fields) -> str:
-    try:
-        with torch.device("meta"), _ConditionsAreFalse():
-            causal_lm(fields, "eager").eval()(torch.zeros(1, _TOKENS, dtype=torch.long))
-    except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
-        return brief(error)
-    return ""
-
-
-class _ConditionsAreFalse(TorchFunctionMode):
-    """Lets masks and dynamic RoPE branch on tensors that have no values."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func is torch.Tensor.__bool__ and args[0].is_meta:
-            return False
-        return func(*args, **(kwargs or {}))
-
-
-# JOINED shrinking
-# Make tiny models that keep every option of a config.json, so that their outputs can be compared in a moment.
-
 WINDOW = 8
 VOCABULARY = 128
-
-
-def completed(fields: Fields) -> Fields:
-    """Return the fields with the defaults and in the spelling of the installed ``transformers``."""
-    return loaded_config(fields).to_dict()
-
-
-def shrunk(*configs: Fields) -> list[Fields]:
-    """Shrink `completed` configs of the same sizes alike, so that they still differ wherever they did.
-
-    One layer of each kind stays, and the last. Heads keep their size, on which RoPE depends.
-    """
-    count = configs[0]["num_hidden_layers"]
-    lists = [values for fields in configs for values in hf_config.per_layer(fields).values()]
-    first_of_kind = {repr([values[i] for values in lists]): i for i in reversed(range(count))}
-    layers = sorted({*first_of_kind.values(), count - 1})
-    windows = _short_windows(configs)
-    narrow = [_narrowed(fields, windows) for fields in configs]
-    try:
-        return [completed(hf_config.with_layers(fields, layers)) for fields in narrow]
-    except Exception:  # noqa: BLE001  (a family may have other fields that count or name its layers)
-        return narrow
-
-
-def _short_windows(configs: Sequence[Fields]) -> dict[int, int]:
-    """Give each attention window another short one. A window that covers the whole context has no effect, and stays."""
-    context = configs[0]["max_position_embeddings"]
-    windows = {fields.get("sliding_window") or context for fields in configs}
-    return {window: WINDOW + rank for rank, window in enumerate(sorted(windows)) if window < context}
-
-
-def _narrowed(fields: Fields, windows: dict[int, int]) -> Fields:
-    shape = hf_config.shape(fields)
-    replaced = {
-        "hidden_size": 2 * shape.head_dim,
-        "num_attention_heads": 2,
-        "num_key_value_heads": 2 if shape.n_kv_heads == shape.n_heads else 1,
-        "intermediate_size": 32,
-        "vocab_size": VOCABULARY,
-        **dict.fromkeys(("pad_token_id", "bos_token_id", "eos_token_id"), 0),
-    }
-    if (window := fields.get("sliding_window")) in windows:
-        replaced["sliding_window"] = windows[window]
-    return fields | {name: value for name, value in replaced.items() if fields.get(name) is not None}
-
-
-def random_model(fields: Fields) -> Any:
-    """Return ``transformers``' own model, with weights that are large enough to show a soft cap, and any bias."""
-    model = causal_lm(fields, "eager").eval()
-    for parameter in model.parameters():
-        parameter.add_(torch.randn_like(parameter), alpha=0.2)
-    return model
-
-
-@contextmanager
-def seeded() -> Iterator[None]:
-    """Draw the same numbers each time, without gradients, and leave the run's generator as it was."""
-    with torch.random.fork_rng(devices=[]), torch.no_grad():
-        torch.default_generator.manual_seed(0)
-        yield
-
-
-# JOINED comparison
 
 DOCUMENTS = (3 * WINDOW, 2 * WINDOW)
 """The lengths of the two documents that are packed into the compared sequence."""
 TOLERANCE = 1e-4
 """Relative to the largest logit. Two attention kernels differ by about a hundredth of that."""
+
+_TOKENS = 3
+
+TOKENS = 3 * WINDOW
+FIELD_TOLERANCE = 1e-6
+"""Relative to the largest logit. Equal models run the same kernels, so they do not even differ by rounding."""
+_ROPE = "rope_parameters"
 
 
 def require_same_logits(fields: Fields) -> None:
@@ -214,19 +122,46 @@ def _agree(logits: torch.Tensor, expected: torch.Tensor) -> bool:
     return bool((logits - expected).abs().max() <= TOLERANCE * expected.abs().max())
 
 
-# JOINED equivalence
-# Find the fields in which two config.json files make the same weights compute different functions.
-#
-# Shrunk copies of both models are run, so a field's spelling, its default and a field without effect do not count.
+def misfit(fields: Fields, small: Fields) -> str:
+    """Find sizes that do not fit each other, which the shrunk copy ``small`` cannot show.
 
-TOKENS = 3 * WINDOW
-FIELD_TOLERANCE = 1e-6
-"""Relative to the largest logit. Equal models run the same kernels, so they do not even differ by rounding."""
-_ROPE = "rope_parameters"
+    Return the cause and its remedy, or "" if the model runs at its own sizes on the meta device.
+    """
+    failure = _failure(fields)
+    # The copy runs with values. If it fails without them, the cause is the meta device.
+    if not failure or _failure(small):
+        return ""
+    shape = hf_config.shape(fields)
+    return (
+        f"transformers itself cannot run it with hidden_size {shape.dim}, {shape.n_heads} attention heads of size "
+        f"{shape.head_dim} and {shape.n_kv_heads} key-value heads ({failure}); correct the sizes in its config.json"
+    )
+
+
+def _failure(fields: Fields) -> str:
+    try:
+        with torch.device("meta"), _ConditionsAreFalse():
+            causal_lm(fields, "eager").eval()(torch.zeros(1, _TOKENS, dtype=torch.long))
+    except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
+        return brief(error)
+    return ""
+
+
+class _ConditionsAreFalse(TorchFunctionMode):
+    """Lets masks and dynamic RoPE branch on tensors that have no values."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.Tensor.__bool__ and args[0].is_meta:
+            return False
+        return func(*args, **(kwargs or {}))
 
 
 def effective_changes(of_weights: Fields, of_model: Fields) -> dict[str, tuple[Any, Any]]:
-    """Return the two values of each field that changes an output. The model may have only the first layers."""
+    """Return the two values of each field with which the same weights compute different functions.
+
+    Both models are run, so a field's spelling, its default and a field without effect do not count. The model may have
+    only the first layers.
+    """
     original = completed(of_weights)
     wanted = completed(of_model)
     if wanted["num_hidden_layers"] < original["num_hidden_layers"]:
@@ -292,3 +227,63 @@ def _compute_alike(first: Any, second: Any, tokens: torch.Tensor, positions: tor
     return bool(
         (second(tokens, **inputs).logits - expected).abs().max() <= FIELD_TOLERANCE * expected.abs().max()
     )
+
+
+def completed(fields: Fields) -> Fields:
+    """Return the fields with the defaults and in the spelling of the installed ``transformers``."""
+    return loaded_config(fields).to_dict()
+
+
+def shrunk(*configs: Fields) -> list[Fields]:
+    """Shrink `completed` configs of the same sizes alike, so that they still differ wherever they did.
+
+    One layer of each kind stays, and the last. Heads keep their size, on which RoPE depends.
+    """
+    count = configs[0]["num_hidden_layers"]
+    lists = [values for fields in configs for values in hf_config.per_layer(fields).values()]
+    first_of_kind = {repr([values[i] for values in lists]): i for i in reversed(range(count))}
+    layers = sorted({*first_of_kind.values(), count - 1})
+    windows = _short_windows(configs)
+    narrow = [_narrowed(fields, windows) for fields in configs]
+    try:
+        return [completed(hf_config.with_layers(fields, layers)) for fields in narrow]
+    except Exception:  # noqa: BLE001  (a family may have other fields that count or name its layers)
+        return narrow
+
+
+def _short_windows(configs: Sequence[Fields]) -> dict[int, int]:
+    """Give each attention window another short one. A window that covers the whole context has no effect, and stays."""
+    context = configs[0]["max_position_embeddings"]
+    windows = {fields.get("sliding_window") or context for fields in configs}
+    return {window: WINDOW + rank for rank, window in enumerate(sorted(windows)) if window < context}
+
+
+def _narrowed(fields: Fields, windows: dict[int, int]) -> Fields:
+    shape = hf_config.shape(fields)
+    replaced = {
+        "hidden_size": 2 * shape.head_dim,
+        "num_attention_heads": 2,
+        "num_key_value_heads": 2 if shape.n_kv_heads == shape.n_heads else 1,
+        "intermediate_size": 32,
+        "vocab_size": VOCABULARY,
+        **dict.fromkeys(("pad_token_id", "bos_token_id", "eos_token_id"), 0),
+    }
+    if (window := fields.get("sliding_window")) in windows:
+        replaced["sliding_window"] = windows[window]
+    return fields | {name: value for name, value in replaced.items() if fields.get(name) is not None}
+
+
+def random_model(fields: Fields) -> Any:
+    """Return ``transformers``' own model, with weights that are large enough to show a soft cap, and any bias."""
+    model = causal_lm(fields, "eager").eval()
+    for parameter in model.parameters():
+        parameter.add_(torch.randn_like(parameter), alpha=0.2)
+    return model
+
+
+@contextmanager
+def seeded() -> Iterator[None]:
+    """Draw the same numbers each time, without gradients, and leave the run's generator as it was."""
+    with torch.random.fork_rng(devices=[]), torch.no_grad():
+        torch.default_generator.manual_seed(0)
+        yield

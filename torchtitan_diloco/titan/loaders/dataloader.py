@@ -1,4 +1,4 @@
-"""The island's data loader, which splits the samples of its assigned streams across its ranks."""
+"""TorchTitan's loader interface over prepared corpora: an island's assigned streams, and the held-out set."""
 
 import json
 import logging
@@ -27,8 +27,6 @@ from torchtitan_diloco.titan.api import BaseDataLoader
 from torchtitan_diloco.titan.loaders.partition import Batch, pad_rows
 
 logger = logging.getLogger(__name__)
-
-# JOINED dataloader
 
 
 class CorpusDataLoader(BaseDataLoader):
@@ -262,10 +260,6 @@ def _check_names(given: list[DataSource], sources: list[Source]) -> None:
                 f"{source.name[:NAME_LENGTH]}); keep one of them, with a larger weight"
             )
         first[source.name] = table.path
-
-
-# JOINED held_out_loader
-# TorchTitan's loader interface over a held-out set.
 
 
 class HeldOutLoader(BaseDataLoader):

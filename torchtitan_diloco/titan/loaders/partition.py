@@ -1,7 +1,8 @@
-"""Splits the Hugging Face datasets behind TorchTitan's loaders by island, then by rank, then by worker process.
+"""Split data among readers, and pad their uneven parts so that all data-parallel ranks run the same collectives.
 
-TorchTitan splits by rank only. A flat split over all ranks of the run would overlap when islands differ in size, so an
-island's part depends on nothing but its id and the number of islands.
+The Hugging Face datasets behind TorchTitan's loaders are split by island, then by rank, then by worker process. TorchTitan
+splits by rank only. A flat split over all ranks of the run would overlap when islands differ in size, so an island's part
+depends on nothing but its id and the number of islands. Padding has only ignored labels.
 """
 
 import logging
@@ -26,7 +27,7 @@ from torchtitan_diloco.util.versions import V04
 
 logger = logging.getLogger(__name__)
 
-# JOINED partition
+Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,12 +131,6 @@ def _snapshot(state_dict: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     Without a copy, a resumed worker may read a document twice.
     """
     return deepcopy(state_dict())
-
-
-# JOINED even_batches
-# Pads finite data so that all data-parallel ranks run the same collectives. Padding has only ignored labels.
-
-Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
 
 def even_batches(batches: Iterable[Batch], mesh: DeviceMesh | None, microbatches: int = 1) -> Iterator[Batch]:

@@ -1,4 +1,7 @@
-"""Training with one of TorchTitan's own loaders: the island's part of the data, and its position in checkpoints."""
+"""Training with one of TorchTitan's own loaders: the island's part of the data, and its position.
+
+The position is in the island's checkpoints, and also in the count of the loader's batches, which outlasts them.
+"""
 
 import logging
 import pickle
@@ -25,16 +28,16 @@ from torchtitan_diloco.titan.loaders.partition import Reader, partition, sources
 from torchtitan_diloco.titan.own_code.classes import class_of, overridden
 from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, V04
 
-logger = logging.getLogger(__name__)
-
-# JOINED upstream
-
 if V04:
     from torchtitan_diloco.titan.v04 import grain_loader
 else:
     from torchtitan.components.dataloader import ParallelAwareDataloader
 
+logger = logging.getLogger(__name__)
+
 _PARTITION = "partition"
+
+REPORT_S = 30.0  # between two log lines of a long skip
 
 
 def is_splittable(config: Any) -> bool:
@@ -222,12 +225,6 @@ class PartitionState:
             return
         self._loader.load_state_dict(state_dict | {self._key: pickle.dumps(position)})
         self.is_restored = True
-
-
-# JOINED loader_position
-# Connect the trainer's loader to the count of its batches, by which a position outlasts the island's checkpoints.
-
-REPORT_S = 30.0  # between two log lines of a long skip
 
 
 class _CountedLoader:

@@ -1,4 +1,4 @@
-"""Cross-entropy with z-loss, the penalty logsumexp(logits)^2 that keeps the softmax normalizer near 1."""
+"""The losses that an island trains with and reports: z-loss, the next-token loss, and the loss of a pipeline."""
 
 import copy
 from dataclasses import dataclass, replace
@@ -19,8 +19,6 @@ from torchtitan_diloco.island.staging import local
 from torchtitan_diloco.titan.api import ParallelDims
 from torchtitan_diloco.util.versions import V04
 
-# JOINED loss
-
 if V04:
     from torchtitan_diloco.titan.v04.differences import MTPLoss
 else:
@@ -31,6 +29,8 @@ def z_loss(
     logits_BLV: torch.Tensor, labels_BL: torch.Tensor, group: dist.ProcessGroup | None = None
 ) -> torch.Tensor:
     """Return the float32 sum of logsumexp(logits)^2 over the tokens whose label is not ignored.
+
+    This penalty keeps the softmax normalizer near 1.
 
     If ``group`` shards the vocabulary, each of its ranks gets the full value and the gradient of its own shard. The ranks
     exchange one number per token, and nothing in the backward pass.
@@ -120,6 +120,19 @@ def next_token_loss(loss_fn: Any) -> Any:
     return lambda outputs, labels: plain(outputs[0], labels[0] if isinstance(labels, tuple) else labels)
 
 
+def last_stage_loss(loss: torch.Tensor, dims: ParallelDims, has_last_stage: bool) -> torch.Tensor:
+    """Return the last stage's ``loss`` as a float32 scalar. All ranks of the pipeline must call it.
+
+    TorchTitan reports -1 on every other stage. This is a sum rather than a broadcast, because the schedule decides which
+    rank holds the last stage.
+    """
+    own = local(loss).detach().float().reshape(())
+    shared: torch.Tensor = dist_utils.dist_sum_tensor(
+        own if has_last_stage else torch.zeros_like(own), dims.get_mesh("pp")
+    )
+    return shared
+
+
 def _vocabulary_group(logits: torch.Tensor) -> dist.ProcessGroup | None:
     """Return the group over which the vocabulary is sharded, if it is."""
     if isinstance(logits, DTensor):
@@ -131,19 +144,3 @@ def _vocabulary_group(logits: torch.Tensor) -> dist.ProcessGroup | None:
 def _gradient_only(value: torch.Tensor) -> torch.Tensor:
     """Return zeros that have the gradient of ``value``."""
     return value - value.detach()
-
-
-# JOINED pipeline
-# The loss under pipeline parallelism, where TorchTitan reports -1 on every stage but the last.
-
-
-def last_stage_loss(loss: torch.Tensor, dims: ParallelDims, has_last_stage: bool) -> torch.Tensor:
-    """The last stage's ``loss`` as a float32 scalar. All ranks of the pipeline must call it.
-
-    A sum rather than a broadcast, because the schedule decides which rank holds the last stage.
-    """
-    own = local(loss).detach().float().reshape(())
-    shared: torch.Tensor = dist_utils.dist_sum_tensor(
-        own if has_last_stage else torch.zeros_like(own), dims.get_mesh("pp")
-    )
-    return shared

@@ -1,7 +1,10 @@
-"""Score fixed tokens with fixed weights in the user's model, so that islands can compare what their code computes.
+"""Run the model on fixed tokens, so that islands can compare its outputs.
 
-The model is built apart from the trainer's, unsharded and uncompiled. So the result depends on no parallelism, batch size
-or checkpoint, and training is not disturbed. Its matrices overlap in memory, so a model of any depth fits on one device.
+`measure` compares the user's code. It gives fixed weights to a model that is built apart from the trainer's, unsharded and
+uncompiled. So the result depends on no parallelism, batch size or checkpoint, and training is not disturbed. That model's
+matrices overlap in memory, so a model of any depth fits on one device.
+
+`probe_logits` compares the weights in training, by the logits of the trainer's model on a fixed text.
 """
 
 import gc
@@ -37,15 +40,12 @@ from torchtitan_diloco.titan.model.spec import shared_base
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 from torchtitan_diloco.util.versions import V04
 
-logger = logging.getLogger(__name__)
-
-# JOINED outputs
-
 if V04:
     from torchtitan.quantization.utils import has_quantization
 else:
     from torchtitan.components.quantization.utils import has_quantization
 
+logger = logging.getLogger(__name__)
 
 RECIPE = 1
 """Raise this with any change of the weights or the tokens, because a hub stores its run's outputs."""
@@ -59,6 +59,9 @@ ALIGNMENT = 64
 """Each matrix begins at one of ``OFFSETS`` multiples of this many elements, since kernels need aligned addresses."""
 ASSUMED_NOISE = 0.05
 """For a model that runs in only one precision: the noise, as a share of the standard deviation of the losses."""
+
+POSITIONS = 256
+CHARACTERS = 32 * POSITIONS  # enough for any tokenizer
 
 
 class Pass(NamedTuple):
@@ -220,13 +223,6 @@ def _scale(module: nn.Module, matrix: torch.Tensor) -> float:
 
 def _number(text: str) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])
-
-
-# JOINED probe
-# Logits of the model in training on a fixed text, for comparing islands.
-
-POSITIONS = 256
-CHARACTERS = 32 * POSITIONS  # enough for any tokenizer
 
 
 @torch.no_grad()

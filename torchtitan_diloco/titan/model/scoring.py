@@ -1,4 +1,4 @@
-"""Compute a model's loss, or sample from it, in a single process, without a trainer or a process group."""
+"""Build a run's model in a single process, without a trainer or a process group, and compute its loss or sample from it."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy, deepcopy
@@ -21,8 +21,10 @@ from torchtitan_diloco.titan.translate import trainer_config
 from torchtitan_diloco.util.units import first_names
 from torchtitan_diloco.util.versions import V04
 
-# JOINED build
-# Build the model that a run trains, for the commands that have no trainer.
+if V04:
+    from torchtitan_diloco.titan.v04.differences import attention_metadata
+else:
+    from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 
 _DEGREES = ("tensor", "context", "pipeline", "expert")
 
@@ -117,14 +119,6 @@ def _override(config: Any, name: str) -> None:
         raise Absent(
             f"job.base: {error}; install that on this machine to check or export the model"
         ) from error
-
-
-# JOINED scoring
-
-if V04:
-    from torchtitan_diloco.titan.v04.differences import attention_metadata
-else:
-    from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 
 
 class Scorer:

@@ -115,7 +115,7 @@ def model_spec(
                 f'parallelism.expert_parallel_comm_backend = "{moe_comm_backend}": model "{model.name}" '
                 'has no experts; set it to "standard"'
             )
-        if not V04:  # 0.4 needs the batch size: see `v04.transforms`
+        if not V04:  # 0.4 needs the batch size: see `v04.model.apply_settings`
             options["moe_comm_backend"] = moe_comm_backend
     if conversions and not custom_keys(model):
         options["converters"] = conversions

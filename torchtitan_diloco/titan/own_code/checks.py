@@ -1,4 +1,8 @@
-"""Refuse the settings that cannot work with a component of the user's, and warn of a loader that islands cannot split."""
+"""Make sure that the user's components work on islands.
+
+Settings that cannot work with a component are refused, and notes name what an island wraps, replaces or changes in the
+user's config. The user's loader is made to read different data on each island, and the user's optimizer is tried out.
+"""
 
 import gc
 import logging
@@ -50,7 +54,9 @@ from torchtitan_diloco.util.versions import V04
 
 logger = logging.getLogger(__name__)
 
-# JOINED checks
+REFERENCE = "docs/reference/own-code.md#optimizers-that-keep-weights"
+MAX_FULL_SIZE = 2**27
+"""The most elements on a rank for which two full-size stand-ins are tried. With their state, they take about 6 GB."""
 
 
 def require_usable_parts(run: RunConfig, config: Any) -> None:
@@ -107,7 +113,7 @@ def require_loader_parts(resolved: Resolved, run: RunConfig) -> None:
 
 
 def part_notes(run: RunConfig, config: Any) -> Iterator[Finding]:
-    """Say how the islands divide the function's data, and which features are off."""
+    """Note how the islands divide the function's data, and which features are off."""
     loader = class_of(config.dataloader).__name__
     is_shared = run.data.shared and run.semi_sync.num_islands > 1 and not run.data.sources
     if run.data.loader_ranks:
@@ -157,8 +163,51 @@ def _trial_schedule(config: Any) -> Any:
     return None
 
 
-# JOINED own_loader
-# Let islands read different data from the user's own loader, and recognize islands that do not.
+def change_notes(run: RunConfig, config: Any) -> list[Finding]:
+    """Compare an island's trainer config with what the function of job.base has returned."""
+    base = inspected_base(run)
+    wrapped = []
+    values = []
+    found = []
+    for path, theirs, ours in _differences(base.original if V04 else base, config, ""):
+        if not (is_dataclass(theirs) and is_dataclass(ours)):
+            values.append(path)
+        elif isinstance(ours, type(theirs)):
+            wrapped.append(f"{path or 'the trainer'} ({_name(theirs)})")
+        else:
+            message = f"job.base: {path} is {_name(ours)} instead of the function's {_name(theirs)}"
+            found.append(Finding(message, severity="warning" if is_own(theirs) else "note"))
+    for subject, names in (
+        ("the island adds its behaviour to", wrapped),
+        ("the file or the plug-in changes", values),
+    ):
+        if names:
+            found.append(Finding(f"job.base: {subject} {', '.join(dict.fromkeys(names))}", severity="note"))
+    return list(dict.fromkeys(found))
+
+
+def _differences(theirs: Any, ours: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the dotted path and both values of each difference in type or value. Items of a list share its path."""
+    if is_dataclass(theirs) and isinstance(ours, type(theirs)):
+        if type(ours) is not type(theirs):
+            yield path, theirs, ours
+        for name in (field.name for field in fields(theirs)):
+            below = f"{path}.{name}".lstrip(".")
+            yield from _differences(getattr(theirs, name, None), getattr(ours, name, None), below)
+    elif isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
+        for one, other in zip(theirs, ours, strict=True):
+            yield from _differences(one, other, path)
+    elif _text(theirs) != _text(ours):
+        yield path, theirs, ours
+
+
+def _text(value: Any) -> str:
+    """Describe a value without addresses, since each call of the function makes its own closures."""
+    return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
+
+
+def _name(config: Any) -> str:
+    return class_of(config).__name__
 
 
 class FoldedData(RankData):
@@ -256,23 +305,20 @@ def ending_together(
 
 
 def first_digest(batch: Any, seq_len: int) -> str:
-    """Return a hash of a batch's first sequence. It is "" if there is no batch, or its format is unknown."""
+    """Return a hash of a batch's first sequence, by which islands that read the same data are recognized.
+
+    It is "" if there is no batch, or its format is unknown.
+    """
     with suppress(AttributeError, LookupError, TypeError):
         inputs = batch.as_input_dict() if hasattr(batch, "as_input_dict") else batch[0]
         return xxhash.xxh3_64_hexdigest(repr(inputs["input"].flatten()[:seq_len].tolist()).encode())
     return ""
 
 
-# JOINED own_optimizer
-# Make sure, before an island joins, that the user's optimizer continues from the parameters that a sync writes.
-
-REFERENCE = "docs/reference/own-code.md#optimizers-that-keep-weights"
-MAX_FULL_SIZE = 2**27
-"""The most elements on a rank for which two full-size stand-ins are tried. With their state, they take about 6 GB."""
-
-
 def checked_masters(trainer: Trainer, group: IslandGroup) -> MasterCopies:
-    """Return the master copies of the trainer's optimizers. Call on all ranks.
+    """Return the master copies of the trainer's optimizers. Call on all ranks, before the island joins.
+
+    A trial makes sure that the user's optimizer continues from the parameters that a sync writes.
 
     Raises:
         UserError: An optimizer would undo the method's syncs even if those copies are moved.
@@ -388,54 +434,3 @@ def _class_name(container: Any, parameter: torch.Tensor) -> str:
         if is_updated and not type(optimizer).__module__.startswith("torch."):
             return type(optimizer).__name__
     return type(container).__name__
-
-
-# JOINED own_changes
-# Name what an island wraps, replaces or changes in the config of the user's function.
-
-
-def change_notes(run: RunConfig, config: Any) -> list[Finding]:
-    """Compare an island's trainer config with what the function of job.base has returned."""
-    base = inspected_base(run)
-    wrapped = []
-    values = []
-    found = []
-    for path, theirs, ours in _differences(base.original if V04 else base, config, ""):
-        if not (is_dataclass(theirs) and is_dataclass(ours)):
-            values.append(path)
-        elif isinstance(ours, type(theirs)):
-            wrapped.append(f"{path or 'the trainer'} ({_name(theirs)})")
-        else:
-            message = f"job.base: {path} is {_name(ours)} instead of the function's {_name(theirs)}"
-            found.append(Finding(message, severity="warning" if is_own(theirs) else "note"))
-    for subject, names in (
-        ("the island adds its behaviour to", wrapped),
-        ("the file or the plug-in changes", values),
-    ):
-        if names:
-            found.append(Finding(f"job.base: {subject} {', '.join(dict.fromkeys(names))}", severity="note"))
-    return list(dict.fromkeys(found))
-
-
-def _differences(theirs: Any, ours: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the dotted path and both values of each difference in type or value. Items of a list share its path."""
-    if is_dataclass(theirs) and isinstance(ours, type(theirs)):
-        if type(ours) is not type(theirs):
-            yield path, theirs, ours
-        for name in (field.name for field in fields(theirs)):
-            below = f"{path}.{name}".lstrip(".")
-            yield from _differences(getattr(theirs, name, None), getattr(ours, name, None), below)
-    elif isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
-        for one, other in zip(theirs, ours, strict=True):
-            yield from _differences(one, other, path)
-    elif _text(theirs) != _text(ours):
-        yield path, theirs, ours
-
-
-def _text(value: Any) -> str:
-    """Describe a value without addresses, since each call of the function makes its own closures."""
-    return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
-
-
-def _name(config: Any) -> str:
-    return class_of(config).__name__

@@ -1,7 +1,7 @@
-"""Add an island's behaviour to the classes that a user has derived from TorchTitan's.
+"""Inspect the classes that a user has derived from TorchTitan's, and add an island's behaviour to them.
 
 Our class and the user's both derive from one of TorchTitan's. A class that derives from both, ours first, reaches the
-user's methods wherever ours call ``super()``.
+user's methods wherever ours call ``super()``. This module works on every version of TorchTitan.
 """
 
 import ast
@@ -18,9 +18,10 @@ from typing import Any
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.versions import V04
 
-# JOINED classes
-
 _STOCK = ("torchtitan", "torchtitan_recipes", "torchtitan_diloco")
+
+HYPERPARAMETERS = ("lr", "beta1", "beta2", "eps", "weight_decay")
+"""The keys of [optimizer] that are arguments of the optimizer."""
 
 
 def class_of(config: Any) -> type:
@@ -76,6 +77,30 @@ def replaces(kind: type, method: str) -> bool:
 def used_attributes(kind: type) -> set[str]:
     """Return the attributes of any object that the user's classes among the bases of ``kind`` mention."""
     return {n.attr for each in own_classes(kind) for n in _nodes(each) if isinstance(n, ast.Attribute)}
+
+
+def hyperparameter_values(name: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the [optimizer] values among an optimizer's arguments. A user's optimizer need not have Adam's."""
+    values = options | dict(zip(("beta1", "beta2"), options.get("betas") or (), strict=False))
+    numbers = {key: values[key] for key in HYPERPARAMETERS if isinstance(values.get(key), int | float)}
+    return {f"optimizer.{key}": value for key, value in {"name": name, **numbers}.items()}
+
+
+def validator_values(validator: Any) -> dict[str, Any]:
+    """Return the value that keeps a default from sampling the data of a validator that reads its own."""
+    has_own_data = validator and is_own(validator) and reads_own_data(validator)
+    return {"validation.sequences": 0} if has_own_data else {}
+
+
+def reads_own_data(config: Any) -> bool:
+    """Return whether the user's validator does not use TorchTitan's pass, whose batches an island could supply."""
+    if V04:
+        from torchtitan.components.validator import Validator
+    else:
+        from torchtitan.components.validate import Validator
+
+    kind = class_of(config)
+    return not issubclass(kind, Validator) or replaces(kind, "validate")
 
 
 def extended(ours: type, theirs: type) -> Any:
@@ -176,34 +201,3 @@ def _nodes(code: Any) -> Iterator[ast.AST]:
         if isinstance(each, FunctionType):
             with suppress(OSError, SyntaxError):
                 yield from ast.walk(ast.parse(textwrap.dedent(inspect.getsource(each))))
-
-
-# JOINED own_values
-# Read TOML values from an optimizer or a validator that may be the user's, on every version of TorchTitan.
-
-HYPERPARAMETERS = ("lr", "beta1", "beta2", "eps", "weight_decay")
-"""The keys of [optimizer] that are arguments of the optimizer."""
-
-
-def hyperparameter_values(name: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the [optimizer] values among an optimizer's arguments. A user's optimizer need not have Adam's."""
-    values = options | dict(zip(("beta1", "beta2"), options.get("betas") or (), strict=False))
-    numbers = {key: values[key] for key in HYPERPARAMETERS if isinstance(values.get(key), int | float)}
-    return {f"optimizer.{key}": value for key, value in {"name": name, **numbers}.items()}
-
-
-def validator_values(validator: Any) -> dict[str, Any]:
-    """Return the value that keeps a default from sampling the data of a validator that reads its own."""
-    has_own_data = validator and is_own(validator) and reads_own_data(validator)
-    return {"validation.sequences": 0} if has_own_data else {}
-
-
-def reads_own_data(config: Any) -> bool:
-    """Return whether the user's validator does not use TorchTitan's pass, whose batches an island could supply."""
-    if V04:
-        from torchtitan.components.validator import Validator
-    else:
-        from torchtitan.components.validate import Validator
-
-    kind = class_of(config)
-    return not issubclass(kind, Validator) or replaces(kind, "validate")

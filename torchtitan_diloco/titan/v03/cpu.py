@@ -1,4 +1,8 @@
-"""Attention and model settings for TorchTitan 0.3 on the CPU."""
+"""Attention and model settings for TorchTitan 0.3 on the CPU.
+
+FlexAttention has no backward on the CPU and varlen attention is a CUDA kernel, so torch SDPA runs under TorchTitan's
+per-document masks instead. Shape suffixes are TorchTitan's: B batch, L sequence, N heads, H head size.
+"""
 
 from dataclasses import dataclass
 from typing import Any
@@ -11,24 +15,10 @@ from torchtitan.config.override import derive
 from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 from torchtitan.trainer import Trainer
 
-from torchtitan_diloco.titan.cpu.sdpa import (
-    OutTransform,
-    create_boolean_mask,
-    masked_attention,
-)
+from torchtitan_diloco.titan.cpu.sdpa import OutTransform, create_boolean_mask, masked_attention
 from torchtitan_diloco.titan.own_code.classes import extended, is_own
 
-# JOINED attention
-# Inner attention for TorchTitan 0.3 on the CPU: torch SDPA under TorchTitan's per-document masks.
-#
-# FlexAttention has no backward on the CPU and varlen attention is a CUDA kernel. Shape suffixes as in TorchTitan:
-# B batch, L sequence, N heads, H head size.
-
-__all__ = [
-    "DocSDPA",
-    "OutTransform",
-    "create_boolean_mask",
-]
+__all__ = ["DocSDPA", "accelerator_features", "create_boolean_mask", "substitute_kernels"]
 
 
 class DocSDPA(FlexAttention):
@@ -85,9 +75,6 @@ class DocSDPA(FlexAttention):
         elif not torch.compiler.is_compiling() and spmd.is_type_checking():
             spmd.assert_type(attention_masks, spmd.get_local_type(q_BLNH))
         return masked_attention(q_BLNH, k_BLNH, v_BLNH, attention_masks, scale, enable_gqa, out_transform)
-
-
-# JOINED cpu
 
 
 def substitute_kernels(config: Trainer.Config) -> None:

@@ -1,4 +1,4 @@
-"""From our configuration to TorchTitan 0.3's."""
+"""Translate a run's settings into the component configs of TorchTitan 0.3."""
 
 from dataclasses import dataclass, fields, replace
 from typing import Any
@@ -40,34 +40,6 @@ from torchtitan_diloco.titan.sections import (
     with_values,
 )
 from torchtitan_diloco.titan.v03.chat import ChatLoader
-
-# JOINED muon
-# Muon for the matrices of the transformer layers and AdamW for the rest, as in MuLoCo (arXiv:2505.23725).
-
-
-class MuonOptimizers(GroupedOptimizers):
-    """Split each parameter group, configured with AdamW's arguments, between the two optimizers."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(GroupedOptimizers.Config):
-        """No further fields."""
-
-    @staticmethod
-    def _resolve_optimizer_factory(name: str) -> Any:
-        return Muon if name == "Muon" else OptimizersContainer._resolve_optimizer_factory(name)
-
-    @staticmethod
-    def _build_param_groups(*arguments: Any) -> tuple[dict[str, list[Any]], dict[str, list[str]]]:
-        groups, patterns = OptimizersContainer._build_param_groups(*arguments)
-        for group, pattern in zip(groups.pop("Muon"), patterns.pop("Muon"), strict=True):
-            dimensions = {name: p.ndim for name, p in zip(group["param_names"], group["params"], strict=True)}
-            for optimizer, members in split_group(group, dimensions).items():
-                groups[optimizer].append(members)
-                patterns[optimizer].append(pattern)
-        return groups, patterns
-
-
-# JOINED translate
 
 
 def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], given: dict[str, Any]) -> None:
@@ -211,3 +183,28 @@ def _changed_loader(config: RunConfig, name: str, start: Any, before: dict[str, 
     options = changed_keys(config, before, f"{name}.dataloader", [f.name for f in fields(run.LoaderConfig)])
     data = changed_keys(config, before, name, ["dataset", "dataset_path"])
     return with_values(with_values(start, name, data), f"{name}.dataloader", options)
+
+
+class MuonOptimizers(GroupedOptimizers):
+    """Muon for the matrices of the transformer layers and AdamW for the rest, as in MuLoCo (arXiv:2505.23725).
+
+    Each parameter group is configured with AdamW's arguments, and split between the two optimizers.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(GroupedOptimizers.Config):
+        """No further fields."""
+
+    @staticmethod
+    def _resolve_optimizer_factory(name: str) -> Any:
+        return Muon if name == "Muon" else OptimizersContainer._resolve_optimizer_factory(name)
+
+    @staticmethod
+    def _build_param_groups(*arguments: Any) -> tuple[dict[str, list[Any]], dict[str, list[str]]]:
+        groups, patterns = OptimizersContainer._build_param_groups(*arguments)
+        for group, pattern in zip(groups.pop("Muon"), patterns.pop("Muon"), strict=True):
+            dimensions = {name: p.ndim for name, p in zip(group["param_names"], group["params"], strict=True)}
+            for optimizer, members in split_group(group, dimensions).items():
+                groups[optimizer].append(members)
+                patterns[optimizer].append(pattern)
+        return groups, patterns

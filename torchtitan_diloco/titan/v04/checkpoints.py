@@ -17,14 +17,14 @@ from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout
 from torchtitan_diloco.store.dcp_metadata import has_stacked_projections
 from torchtitan_diloco.titan.checkpoint.fused_weights import qkv_modules
 
-# JOINED stored_state
-# Convert the model's and the optimizer's state dicts to and from the keys that TorchTitan 0.3 saves.
-
 State = dict[str, Any]
 
 
 class StoredFormat:
-    """The conversion for one model. Its methods are collective if the tensors are sharded."""
+    """Converts the state dicts of one model and its optimizers to and from the keys that TorchTitan 0.3 saves.
+
+    Its methods are collective if the tensors are sharded.
+    """
 
     def __init__(self, model_parts: Sequence[nn.Module]) -> None:
         self._tensors: dict[str, list[CanonicalTensor]] = defaultdict(list)
@@ -91,6 +91,19 @@ class StoredFormat:
         } or {key: None}
 
 
+def _whole(tensor: torch.Tensor) -> torch.Tensor:
+    if isinstance(tensor, DTensor):
+        return tensor.redistribute(placements=[Replicate()] * tensor.device_mesh.ndim)
+    return tensor
+
+
+def _sharded(tensor: torch.Tensor) -> torch.Tensor:
+    """Shard a replicated matrix again, so that only one layer is unsharded at a time."""
+    if isinstance(tensor, DTensor) and tensor.ndim == 2:
+        return tensor.redistribute(placements=[Shard(1)] * tensor.device_mesh.ndim)
+    return tensor
+
+
 class StoredState(Stateful):
     """Presents the model or the optimizers to DCP in the stored format."""
 
@@ -105,22 +118,6 @@ class StoredState(Stateful):
 
     def load_state_dict(self, state_dict: State) -> None:
         self.native.load_state_dict(self._format.restore(state_dict, self.native.state_dict()))
-
-
-def _whole(tensor: torch.Tensor) -> torch.Tensor:
-    if isinstance(tensor, DTensor):
-        return tensor.redistribute(placements=[Replicate()] * tensor.device_mesh.ndim)
-    return tensor
-
-
-def _sharded(tensor: torch.Tensor) -> torch.Tensor:
-    """Shard a replicated matrix again, so that only one layer is unsharded at a time."""
-    if isinstance(tensor, DTensor) and tensor.ndim == 2:
-        return tensor.redistribute(placements=[Shard(1)] * tensor.device_mesh.ndim)
-    return tensor
-
-
-# JOINED checkpoints
 
 
 class CheckpointManager(checkpointer.CheckpointManager):

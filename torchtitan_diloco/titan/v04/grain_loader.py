@@ -21,8 +21,6 @@ from torchtitan_diloco.data.reading.chat import ChatFile, open_conversations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.loaders.partition import Reader, part_of
 
-# JOINED grain_loader
-
 CHAT_SEED = 42
 """TorchTitan 0.3 shuffles conversations with this seed before they are split."""
 
@@ -53,6 +51,35 @@ def text_loader(name: str, path: str | None) -> Any:
         source = replace(dataset.source, path=path or dataset.source.path)
     packed = ConcatThenSplitPackingConfig(dataset=replace(dataset, source=source))
     return GrainDataLoader.Config(dataset=packed, shuffle=False)
+
+
+class _EncodedChat(ChatProcessor):
+    """TorchTitan's chat processor over a local JSON Lines file.
+
+    It takes row numbers, for which ``messages_fn`` returns our encoding.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(ChatProcessor.Config):
+        """Declared here so that it builds this processor."""
+
+    def __init__(self, config: Config, **_: Any) -> None:
+        self._encode = config.messages_fn
+
+    def __call__(self, sample: int, rng: Any) -> TextSequence | None:
+        encoded = self._encode(sample)
+        return encoded and TextSequence(input_ids=encoded.ids[:-1], labels=encoded.labels(IGNORE_INDEX))
+
+
+def chat_loader(file: ChatFile, config: RunConfig) -> Any:
+    """Configure a loader that packs whole conversations. Only the answers have labels. Raises UserError."""
+    conversations = open_conversations(file, config)
+    dataset = SingleDatasetConfig(
+        source=OpenSource(range(len(conversations))),
+        processor=_EncodedChat.Config(messages_fn=conversations.encode),
+        post_filters=(lambda sample: sample is not None,),
+    )
+    return GrainDataLoader.Config(dataset=FirstFitPackingConfig(dataset=dataset))
 
 
 def map_datasets(config: Any, change: Callable[[Any], Any]) -> Any:
@@ -134,33 +161,3 @@ class GrainState:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._loader.load_state_dict(pickle.loads(state_dict[self._key])["grain"])  # noqa: S301  (DCP unpickles it too)
-
-
-# JOINED chat
-# TorchTitan 0.4's chat processor over a local JSON Lines file.
-
-
-class _EncodedChat(ChatProcessor):
-    """Takes row numbers, for which ``messages_fn`` returns our encoding."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(ChatProcessor.Config):
-        """Declared here so that it builds this processor."""
-
-    def __init__(self, config: Config, **_: Any) -> None:
-        self._encode = config.messages_fn
-
-    def __call__(self, sample: int, rng: Any) -> TextSequence | None:
-        encoded = self._encode(sample)
-        return encoded and TextSequence(input_ids=encoded.ids[:-1], labels=encoded.labels(IGNORE_INDEX))
-
-
-def chat_loader(file: ChatFile, config: RunConfig) -> Any:
-    """Configure a loader that packs whole conversations. Only the answers have labels. Raises UserError."""
-    conversations = open_conversations(file, config)
-    dataset = SingleDatasetConfig(
-        source=OpenSource(range(len(conversations))),
-        processor=_EncodedChat.Config(messages_fn=conversations.encode),
-        post_filters=(lambda sample: sample is not None,),
-    )
-    return GrainDataLoader.Config(dataset=FirstFitPackingConfig(dataset=dataset))

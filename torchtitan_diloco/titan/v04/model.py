@@ -1,4 +1,7 @@
-"""Build TorchTitan 0.4's flavors as the models that they were in 0.3."""
+"""Build TorchTitan 0.4's flavors as the models that they were in 0.3, with the run's settings.
+
+TorchTitan 0.4 expresses several settings in the model's config, which `apply_settings` changes.
+"""
 
 import importlib
 import inspect
@@ -33,43 +36,18 @@ from torchtitan_diloco.outer.spec import HASH_ROUTING
 from torchtitan_diloco.titan.sections import refused_by_torchtitan
 from torchtitan_diloco.titan.v04 import differences
 
-# JOINED hash_routing
-# DeepSeek V4's hash routing. Its tables of integers are never exchanged, so all islands must have the same ones.
+DISPATCHERS = {
+    "deepep": token_dispatcher.DeepEPTokenDispatcher,
+    "hybridep": token_dispatcher.HybridEPTokenDispatcher,
+}
 
-
-class SeededRouter(DeepSeekV4Router):
-    """Draws its table on the CPU from the layer's number, where TorchTitan uses the island's seed and device."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(DeepSeekV4Router.Config):
-        """TorchTitan's own fields."""
-
-    def _init_self_buffers(self, *, buffer_device: torch.device | None = None) -> None:
-        super()._init_self_buffers(buffer_device=buffer_device)
-        if self.hash:
-            generator = torch.Generator().manual_seed(self.layer_id)
-            for rows in self.tid2eid.split(8192):
-                scores = torch.rand(
-                    len(rows), self.num_experts, generator=generator, dtype=torch.float64, device="cpu"
-                )
-                rows.copy_(scores.topk(self.top_k).indices)
-
-
-def seed_tables(model: Any) -> None:
-    """Replace the routers in a model's config."""
-    for _, moe, *_ in model.traverse(MoE.Config, recurse=True):
-        if type(moe.router) is DeepSeekV4Router.Config:
-            moe.router = derive(moe.router, SeededRouter.Config)
-
-
-def agreement(model_parts: Iterable[nn.Module]) -> dict[str, str]:
-    """Return a checksum of the tables for islands to compare, or nothing if the model has none."""
-    tables = [router.tid2eid for router in modules_of_type(model_parts, DeepSeekV4Router) if router.hash]
-    data = b"".join(local(table).cpu().numpy().tobytes() for table in tables)
-    return {HASH_ROUTING: xxhash.xxh3_64_hexdigest(data)} if tables else {}
-
-
-# JOINED model
+_CONTEXT_PARALLEL = {
+    attention.FlexInnerAttention: cp_attention.AllGatherKVFlexInnerAttention,
+    attention.SlidingWindowFlexInnerAttention: cp_attention.AllGatherKVSlidingWindowFlexInnerAttention,
+    attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,
+    MLAAttention: cp_mla.AllGatherKVMLAFlexAttention,
+    **differences.WINDOWED_ATTENTION,
+}
 
 
 @dataclass(slots=True)
@@ -157,23 +135,6 @@ def set_context_length(model: Any, length: int) -> None:
         config.max_context_length = length
 
 
-# JOINED transforms
-# Apply the settings that TorchTitan 0.4 expresses in the model's config.
-
-DISPATCHERS = {
-    "deepep": token_dispatcher.DeepEPTokenDispatcher,
-    "hybridep": token_dispatcher.HybridEPTokenDispatcher,
-}
-
-_CONTEXT_PARALLEL = {
-    attention.FlexInnerAttention: cp_attention.AllGatherKVFlexInnerAttention,
-    attention.SlidingWindowFlexInnerAttention: cp_attention.AllGatherKVSlidingWindowFlexInnerAttention,
-    attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,
-    MLAAttention: cp_mla.AllGatherKVMLAFlexAttention,
-    **differences.WINDOWED_ATTENTION,
-}
-
-
 def converters(config: RunConfig) -> list[Any]:
     """Configs of TorchTitan's model converters, in the order of model.converters."""
     experts = config.quantize.grouped_mm.mx
@@ -220,3 +181,38 @@ def apply_settings(model: Any, config: RunConfig, microbatch_tokens: int) -> Non
             )
     with refused_by_torchtitan("parallelism"):
         transform.transform_model_config_(model, transforms)
+
+
+class SeededRouter(DeepSeekV4Router):
+    """DeepSeek V4's hash router, whose table of integers is never exchanged and so must be the same on all islands.
+
+    It draws the table on the CPU from the layer's number, where TorchTitan uses the island's seed and device.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(DeepSeekV4Router.Config):
+        """TorchTitan's own fields."""
+
+    def _init_self_buffers(self, *, buffer_device: torch.device | None = None) -> None:
+        super()._init_self_buffers(buffer_device=buffer_device)
+        if self.hash:
+            generator = torch.Generator().manual_seed(self.layer_id)
+            for rows in self.tid2eid.split(8192):
+                scores = torch.rand(
+                    len(rows), self.num_experts, generator=generator, dtype=torch.float64, device="cpu"
+                )
+                rows.copy_(scores.topk(self.top_k).indices)
+
+
+def seed_tables(model: Any) -> None:
+    """Replace DeepSeek V4's routers in a model's config by `SeededRouter`."""
+    for _, moe, *_ in model.traverse(MoE.Config, recurse=True):
+        if type(moe.router) is DeepSeekV4Router.Config:
+            moe.router = derive(moe.router, SeededRouter.Config)
+
+
+def agreement(model_parts: Iterable[nn.Module]) -> dict[str, str]:
+    """Return a checksum of the hash routing tables for islands to compare, or nothing if the model has none."""
+    tables = [router.tid2eid for router in modules_of_type(model_parts, DeepSeekV4Router) if router.hash]
+    data = b"".join(local(table).cpu().numpy().tobytes() for table in tables)
+    return {HASH_ROUTING: xxhash.xxh3_64_hexdigest(data)} if tables else {}

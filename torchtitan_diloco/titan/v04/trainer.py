@@ -1,4 +1,7 @@
-"""TorchTitan 0.4's trainer with the attributes and hooks of 0.3's."""
+"""TorchTitan 0.4's trainer, with its loader, validator and metrics, behind the attributes and hooks of 0.3's.
+
+Our loaders yield batches of sequences, whereas 0.4 trains on flat microbatches. `as_microbatch` and `as_batch` convert them.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -26,9 +29,6 @@ from torchtitan_diloco.titan.v04.differences import alias as _alias
 from torchtitan_diloco.titan.v04.grain_loader import NoDocuments, build_loader
 from torchtitan_diloco.titan.v04.model import ModelSpec
 from torchtitan_diloco.util.versions import needs_03
-
-# JOINED batches
-# Convert between our batches of sequences and TorchTitan 0.4's flat microbatches.
 
 
 class BaseDataLoader(loader.BaseDataLoader):
@@ -82,12 +82,8 @@ def as_batch(microbatch: Any, seq_len: int) -> Batch:
     return inputs, inputs.pop("labels")
 
 
-# JOINED validator
-# TorchTitan 0.4's validator with the interface of 0.3's.
-
-
 class Validator(validator.Validator):
-    """Can be disabled, and reads batches of sequences from ``dl_config``."""
+    """Has the interface of 0.3's validator: it can be disabled, and reads batches of sequences from ``dl_config``."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(validator.Validator.Config):
@@ -139,7 +135,32 @@ class Validator(validator.Validator):
                 yield as_batch(microbatch, self.seq_len)
 
 
-# JOINED trainer
+class MetricsProcessor(Metrics):
+    """TorchTitan's metrics, for a step counter that can jump.
+
+    It starts a new window after each log, and stops training at a non-finite loss as 0.3 does (see `optim.Optim`).
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Metrics.Config):
+        """TorchTitan's own fields."""
+
+    step_last_log: int | None
+
+    @property
+    def parallel_dims(self) -> Any:
+        return self.parallelism_context
+
+    def log(self, step: int, global_avg_loss: float, *arguments: Any, **named: Any) -> None:
+        if not math.isfinite(global_avg_loss):
+            raise RuntimeError(f"Loss is not finite ({global_avg_loss}) at step {step}")
+        self.step_last_log = min(self.step_last_log or 0, step - 1)  # a heal may repeat a step
+        super().log(step, global_avg_loss, *arguments, **named)
+        self.reset()
+
+    def log_validation(self, *arguments: Any, **named: Any) -> None:
+        super().log_validation(*arguments, **named)
+        self.reset()
 
 
 @dataclass(kw_only=True, slots=True)
@@ -254,32 +275,3 @@ class Trainer(trainer.Trainer):
             super().train()
         finally:
             self.__dict__["train_step"] = train_step
-
-
-# JOINED metrics
-# TorchTitan 0.4's metrics, for a step counter that can jump.
-
-
-class MetricsProcessor(Metrics):
-    """Starts a new window after each log, and stops training at a non-finite loss as 0.3 does (see `optim.Optim`)."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(Metrics.Config):
-        """TorchTitan's own fields."""
-
-    step_last_log: int | None
-
-    @property
-    def parallel_dims(self) -> Any:
-        return self.parallelism_context
-
-    def log(self, step: int, global_avg_loss: float, *arguments: Any, **named: Any) -> None:
-        if not math.isfinite(global_avg_loss):
-            raise RuntimeError(f"Loss is not finite ({global_avg_loss}) at step {step}")
-        self.step_last_log = min(self.step_last_log or 0, step - 1)  # a heal may repeat a step
-        super().log(step, global_avg_loss, *arguments, **named)
-        self.reset()
-
-    def log_validation(self, *arguments: Any, **named: Any) -> None:
-        super().log_validation(*arguments, **named)
-        self.reset()
