@@ -69,7 +69,8 @@ def build_setup(
     feed = trainer.dataloader if isinstance(trainer.dataloader, CorpusDataLoader) else None
     one_history = not config.semi_sync.traits.standalone or config.semi_sync.num_islands == 1
     keeps_ledger = feed is not None and group.is_gateway and one_history
-    built_in, transport = config.semi_sync.traits.shared_anchor, config.transport.traits
+    built_in = config.semi_sync.traits.shared_anchor
+    transport = config.transport.traits
     if isinstance(trainer.optimizers, GroupedOptimizers) and (groups := trainer.optimizers.groups):
         of_ranks = group.all_gather(group_numbers(groups, trainer.model_parts))
         check_groups(groups, {name: number for numbers in of_ranks for name, number in numbers.items()})
@@ -129,7 +130,8 @@ def build_setup(
 
 
 def _exchanged_parameters(trainer: Trainer, group: IslandGroup, masters: MasterCopies) -> IslandParameters:
-    config, traits = trainer.config, trainer.config.semi_sync.traits
+    config = trainer.config
+    traits = config.semi_sync.traits
     omit = parameters.freeze(trainer.model_parts, config.freeze, group)
     keep = config.island.exchange_frozen or traits.per_step or traits.standalone
     if omit and not keep and config.checkpoint.enable:

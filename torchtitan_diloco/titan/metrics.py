@@ -24,13 +24,13 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.observe.figures import Score, scores, source_fields
 from torchtitan_diloco.observe.wandb_run import MetricHistory, WandbWriter, exported, thinned
 from torchtitan_diloco.store.events import Trace
-from torchtitan_diloco.titan.api import DIMS, LoggerContainer, MetricsProcessor, metrics
+from torchtitan_diloco.titan.api import DIMS, LoggerContainer, MetricsProcessor
 from torchtitan_diloco.titan.api import metrics as upstream
 from torchtitan_diloco.titan.model.loss import last_stage_loss
 
 logger = logging.getLogger(__name__)
 
-DISCARDED = "rolled-back"
+DISCARDED_TAG = "rolled-back"
 """Tag of a W&B run whose last steps a rollback has discarded."""
 
 
@@ -79,7 +79,8 @@ class Curves(upstream.TensorBoardLogger):
     """
 
     def __init__(self, folder: str, tag: str | None = None) -> None:
-        self.folder, self.tag = folder, tag
+        self.folder = folder
+        self.tag = tag
         self.writer: SummaryWriter | None = None  # type: ignore[assignment]
         self.first: int | None = None
         """The next write tells readers to drop all values from this step on."""
@@ -124,7 +125,8 @@ class WandbCurves(upstream.BaseLogger):
     """
 
     def __init__(self, writer: WandbWriter, build: Callable[[], upstream.BaseLogger]) -> None:
-        self._writer, self._build = writer, build
+        self._writer = writer
+        self._build = build
         self._history = MetricHistory(writer.path.with_suffix(".jsonl"))
         self._is_resumed = writer.path.exists()
         self._logger = self._open()
@@ -144,12 +146,13 @@ class WandbCurves(upstream.BaseLogger):
             return
         wandb = sys.modules.get("wandb")
         if wandb and wandb.run is not None:
-            wandb.run.tags = (*(wandb.run.tags or ()), DISCARDED)
+            wandb.run.tags = (*(wandb.run.tags or ()), DISCARDED_TAG)
         self._logger.close()
         if wandb:
             wandb.teardown()  # it reads the environment variables only once otherwise
         self._writer.count_rollback()
-        self._logger, self._is_resumed = self._open(), False
+        self._logger = self._open()
+        self._is_resumed = False
         surviving = {at: metrics for at, metrics in steps.items() if at <= step}
         for at, metrics in thinned(surviving).items():
             self._logger.log(metrics, at)
@@ -199,15 +202,19 @@ class IslandMetrics(MetricsProcessor):
         self, trace: Trace, last_step: int, tokens_per_step: int, has_last_stage: bool | None
     ) -> None:
         """Start to write events."""
-        self.trace, self.last_step = trace, last_step
-        self.tokens_per_step, self.has_last_stage = tokens_per_step, has_last_stage
+        self.trace = trace
+        self.last_step = last_step
+        self.tokens_per_step = tokens_per_step
+        self.has_last_stage = has_last_stage
 
     def follow(
         self, trace: Trace, group: IslandGroup, islands: int, deadline: Callable[[], float | None]
     ) -> None:
         """Log outer-loop curves from the events of ``trace``, and add the job's end to ``inner`` events."""
         trace.observers.extend((self._outer.add, self._track_step))
-        self._group, self._islands, self._deadline = group, islands, deadline
+        self._group = group
+        self._islands = islands
+        self._deadline = deadline
 
     def _track_step(self, event: dict[str, Any]) -> None:
         if event["event"] in ("join", "heal"):
@@ -218,11 +225,11 @@ class IslandMetrics(MetricsProcessor):
         has_passed_multiple = 0 < self._previous_step < step - step % self.config.log_freq
         return bool(super().should_log(step)) or has_passed_multiple or step == self.last_step
 
-    def _build_metric_logger(self, *, config: Config, **arguments: Any) -> metrics.BaseLogger:
+    def _build_metric_logger(self, *, config: Config, **arguments: Any) -> upstream.BaseLogger:
         # TorchTitan names the TensorBoard folder after the start time, so every restart would begin a new curve.
         quiet: Any = replace(config, enable_tensorboard=False)  # type: ignore[call-arg]
         rank = dist.get_rank()
-        chosen = metrics._get_metrics_rank(**{name: arguments[name] for name in (DIMS, "pp_schedule")})
+        chosen = upstream._get_metrics_rank(**{name: arguments[name] for name in (DIMS, "pp_schedule")})
         writes = config.save_for_all_ranks or rank == chosen
         self._other_rank_writes = chosen != 0 and (config.enable_tensorboard or config.enable_wandb)
         build = partial(super()._build_metric_logger, config=quiet, **arguments)
@@ -236,15 +243,16 @@ class IslandMetrics(MetricsProcessor):
                 rank if config.save_for_all_ranks else None,
             )
             checkpoint = run.get("checkpoint") or run.get("checkpointer") or {}  # TorchTitan 0.3 and 0.4
-            self._wandb, self._load_step = WandbCurves(writer, build), checkpoint.get("load_step", -1)
-        logger = self._wandb or build()
+            self._wandb = WandbCurves(writer, build)
+            self._load_step = checkpoint.get("load_step", -1)
+        others = self._wandb or build()
         if not (config.enable_tensorboard and writes):
-            return logger
+            return others
         folder = os.path.join(arguments["dump_folder"], config.save_tb_folder)
         if config.save_for_all_ranks:
             folder = os.path.join(folder, f"rank_{rank}")
         container = LoggerContainer()
-        container.add_logger(logger)
+        container.add_logger(others)
         self._curves = Curves(folder, arguments.get("tag"))
         container.add_logger(self._curves)
         return container
@@ -313,14 +321,18 @@ class IslandMetrics(MetricsProcessor):
 
     def roll_back(self, step: int) -> None:
         """Forget the steps after ``step`` that have no event yet, including the one under way."""
-        self._inner_event, self._seconds, self._reported_step = None, 0.0, step
-        self._steps, self._in_step = -1 if self._in_step else 0, False
+        self._inner_event = None
+        self._seconds = 0.0
+        self._reported_step = step
+        self._steps = -1 if self._in_step else 0
+        self._in_step = False
         if self._wandb is not None:
             self._wandb.roll_back(step)
 
     def end_step(self, seconds: float) -> None:
         """Write the event of an inner step that took ``seconds`` of wall time, including its exchange."""
-        self._steps, self._in_step = self._steps + 1, False
+        self._steps += 1
+        self._in_step = False
         self._seconds += seconds if self._steps else 0.0
         if self._inner_event is not None and self.trace is not None:
             step_s = self._seconds / self._steps
@@ -331,7 +343,9 @@ class IslandMetrics(MetricsProcessor):
             self._reported_step = max(self._reported_step, self._inner_event["step"])
             self.trace.event("inner", **self._inner_event, seconds=step_s, **known)
             self._log_outer(self._inner_event["step"])
-            self._inner_event, self._seconds, self._steps = None, 0.0, 0
+            self._inner_event = None
+            self._seconds = 0.0
+            self._steps = 0
 
     def _mfu(self, step_s: float) -> float:
         """Return TorchTitan's MFU as a fraction, or 0 where it is unknown: on CPUs and with quantization."""

@@ -169,7 +169,8 @@ class ScheduleScale:
     """A factor on the whole schedule, for ``amend --lr-scale``. The logged learning rate includes it."""
 
     def __init__(self, schedulers: LRSchedulersContainer) -> None:
-        self._schedulers, self._factor = schedulers, 1.0
+        self._schedulers = schedulers
+        self._factor = 1.0
         for scheduler in schedulers.schedulers:
             # The state_dict of a scheduler has the attributes of each callable, and a partial has none.
             scheduler.lr_lambdas = [partial(self._scaled, scale) for scale in scheduler.lr_lambdas]

@@ -11,6 +11,8 @@ from torchtitan_diloco.config.schema.run import CheckpointConfig, OptimizerConfi
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, class_of, extended, is_own, stock_base
 
+_OUR_SECTIONS = {"profiler": "profiling", "validator": "validation", "checkpointer": "checkpoint"}
+
 
 def config_class(component: type) -> Any:
     """``component.Config`` for a component, a config class as it is."""
@@ -124,11 +126,10 @@ def require_dataset(section: str, name: str, registered: Collection[str]) -> Non
 @contextmanager
 def refused_by_torchtitan(section: str = "") -> Iterator[None]:
     """Re-raise validation errors of TorchTitan's dataclasses as `UserError`, keeping their message."""
-    ours = {"profiler": "profiling", "validator": "validation", "checkpointer": "checkpoint"}.get(
-        section, section
-    )
+    ours = _OUR_SECTIONS.get(section, section)
     try:
         yield
-    except (ValueError, AssertionError, ImportError, NotImplementedError) as e:
-        text = f"[{ours}]: {e}" if ours and "." not in ours else f"{ours}: {e}" if ours else str(e)
-        raise UserError(f"{text} (refused by TorchTitan)") from e
+    except (ValueError, AssertionError, ImportError, NotImplementedError) as error:
+        subject = ours if "." in ours else f"[{ours}]"
+        text = f"{subject}: {error}" if ours else str(error)
+        raise UserError(f"{text} (refused by TorchTitan)") from error

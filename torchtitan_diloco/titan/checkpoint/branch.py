@@ -40,7 +40,8 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
 
     Returns the run progress that corresponds to the loaded ``step``. Raises UserError.
     """
-    point, warnings = checkpoints.branch_point, list(checkpoints.warnings)
+    point = checkpoints.branch_point
+    warnings = list(checkpoints.warnings)
     if point is not None:
         if point.anchors_only:
             _require_floating_point(checkpoints, setup)
@@ -67,8 +68,9 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
         method.loop.rewarm.start(setup.rollback_rewarm_steps)
     if checkpoints.began_with is not None:
         warnings = [f"{SETTING}: {warning}" for warning in warnings]
-        for warning in warnings if setup.group.is_gateway else ():
-            logger.warning("%s", warning)
+        if setup.group.is_gateway:
+            for warning in warnings:
+                logger.warning("%s", warning)
         setup.trace.event("branch", step=step, path=checkpoints.began_with, warnings=warnings)
     return step
 
@@ -136,7 +138,8 @@ def _require_floating_point(checkpoints: WarmStart, setup: Setup) -> None:
 
 def _seek(point: BranchPoint, setup: Setup, keep: bool) -> list[str]:
     """Move the loader to the run's positions, and return the warnings."""
-    feed, found = setup.feed, None
+    feed = setup.feed
+    found = None
     if not isinstance(feed, CorpusDataLoader):
         return inherit_positions(point, setup.batches, setup) if keep and setup.batches else []
     if setup.group.is_gateway:
@@ -153,7 +156,8 @@ def _seek(point: BranchPoint, setup: Setup, keep: bool) -> list[str]:
 
 
 def _order_of(feed: CorpusDataLoader) -> SampleOrder:
-    state, sources = feed.state_dict(), feed.describe()["sources"]
+    state = feed.state_dict()
+    sources = feed.describe()["sources"]
     return SampleOrder(
         state["seed"],
         state["shards"],
@@ -190,7 +194,7 @@ def load_global_model(point: BranchPoint, setup: Setup) -> list[str]:
         flat = None
         if setup.group.is_gateway:
             for stored, weight in anchors:
-                values = _read(stored, layout, block).mul_(weight)
+                values = _read_block(stored, layout, block).mul_(weight)
                 flat = values if flat is None else flat.add_(values)
         parameters.scatter(block, flat)
     return []
@@ -223,7 +227,7 @@ def _partitions(
     trained: Mapping[str, TensorSpec],
 ) -> Iterator[Sequence[Fragment]]:
     """Yield the recorded partition or, since the hub and earlier releases record none, those that the run may have used."""
-    with suppress(KeyError):
+    with suppress(KeyError):  # no layout is recorded, or it names other tensors
         yield from_layout(point.record["layout"], specs)
     count = len(point.stored.description["outer"]["fragments"])
     modules = point.hub_settings.get("semi_sync.module_fqns_per_fragment") or []
@@ -234,11 +238,11 @@ def _partitions(
         for merge in (config.merge, MergeConfig())  # some merge rules keep tensors whole
     ]
     for whole, candidate, tensors in product((False, True), candidates, (specs, trained)):
-        with suppress(UserError):
+        with suppress(UserError):  # these settings cannot partition the model
             yield partition(candidate, list(tensors.values()), whole_tensors=whole)
 
 
-def _read(stored: Stored, layout: Layout, block: Fragment) -> torch.Tensor:
+def _read_block(stored: Stored, layout: Layout, block: Fragment) -> torch.Tensor:
     """Assemble the flat float32 values of ``block``, whose pieces are whole tensors."""
     flat = torch.empty(block.numel, dtype=torch.float32)
     files = parts_by_tensor(stored.description["tensors"])
@@ -257,7 +261,9 @@ class BranchRecord:
     """Adds to each checkpoint what a branch with other settings cannot derive from its own."""
 
     def __init__(self, method: SemiSync, setup: Setup) -> None:
-        self._method, self._feed, self._is_gateway = method, setup.feed, setup.group.is_gateway
+        self._method = method
+        self._feed = setup.feed
+        self._is_gateway = setup.group.is_gateway
         self._fixed: dict[str, Any] = {}
         if self._is_gateway and isinstance(setup.feed, CorpusDataLoader):
             self._fixed["order"] = asdict(_order_of(setup.feed))

@@ -37,7 +37,7 @@ _LFS_POINTER = b"version https://git-lfs"
 _PIECES = "DCP_SHARDING_INFO"
 """Metadata of a file in which one rank has saved its pieces of the tensors, with their offsets."""
 
-IGNORE = "checkpoint.initial_load_ignore"
+IGNORE_SETTING = "checkpoint.initial_load_ignore"
 
 HEAD = "lm_head.weight"
 EMBEDDING = "tok_embeddings.weight"
@@ -57,7 +57,7 @@ _QUANTIZED_RELEASE = re.compile(
 )
 _OTHER_STATES = ("optimizer.", "lr_scheduler.", "dataloader.", "train_state.", "ema.")
 _LAYER = re.compile(r"(?:^|\.)(?:layers|h)\.(\d+)\.")
-ROWS = 4096
+COMPARED_ROWS = 4096
 """Rows that are compared at a time, since a login node has little memory."""
 
 DATA_RESTARTS = Finding(
@@ -65,14 +65,14 @@ DATA_RESTARTS = Finding(
     "use other data to avoid repeats",
 )
 
-_RENAMED = {
+_RENAMED_AFTER_02 = {
     r"^output\.": "lm_head.",
     r"\.attention\.(w[qkv])\.": r".attention.qkv_linear.\1.",
     r"\.moe\.experts\.(w[13])$": r".moe.routed_experts.inner_experts.\1_EFD",
     r"\.moe\.experts\.w2$": ".moe.routed_experts.inner_experts.w2_EDF",
     r"\.moe\.expert_bias$": ".moe.expert_bias_E",
 }
-_MARKS = {
+_FAMILY_MARKS = {
     "deepseek_v3": ".attention.wkv_a.",
     "gpt_oss": ".attention.sinks",
     "qwen3": ".attention.q_norm.",
@@ -100,7 +100,7 @@ class Wanted:
 
     Attributes:
         shapes: The model's tensors, named as in the weights' format. If they are unknown, only the files are checked.
-        ignored: The patterns in `IGNORE`.
+        ignored: The patterns in `IGNORE_SETTING`.
         dequantizes: Whether the model's reader will multiply quantized weights by their scales.
         saved_name: Converts another stored name that ``transformers`` loads to the one in ``shapes``.
     """
@@ -210,7 +210,7 @@ def config_fields(folder: Path) -> dict[str, Any]:
         raise UserError(f"{SETTING}: {error}") from error
 
 
-def safetensors_headers(files: list[Path]) -> dict[str, Header]:
+def _safetensors_headers(files: list[Path]) -> dict[str, Header]:
     """Describe the tensors in these files. Raises UserError if a file is incomplete, or two hold the same tensor."""
     headers: dict[str, Header] = {}
     for file in files:
@@ -292,7 +292,7 @@ def match_safetensors(folder: Path, wanted: Wanted) -> InitialWeights:
     Tensors are read only if a tied model is stored under both names, since those must be equal.
     """
     files = safetensors_files(folder)
-    stored = safetensors_headers(files)
+    stored = _safetensors_headers(files)
     is_quantized = _check_quantization(folder, stored, wanted)
     renamed = {wanted.saved_name(name): name for name in stored}
     # A base model without its output layer is saved without the prefix.
@@ -303,9 +303,10 @@ def match_safetensors(folder: Path, wanted: Wanted) -> InitialWeights:
     unused = {name for name in stored if not (is_quantized and _DEQUANTIZED.search(name))}
     embedding = next((name for name in sources if name.endswith(("embed_tokens.weight", "wte.weight"))), "")
     if embedding and HEAD not in sources and HEAD in stored:  # a tied model asks only for its embedding
-        source = sources[embedding] = _first_stored(stored, sources[embedding], HEAD)
+        source = _first_stored(stored, sources[embedding], HEAD)
+        sources[embedding] = source
         if source != HEAD and not _is_within(HEAD, wanted.ignored):
-            require_equal_safetensors(folder, stored, source)
+            _require_tied_safetensors(folder, stored, source)
         unused.remove(HEAD)
     if not is_quantized:  # packed tensors have other names and shapes
         _require_all(str(folder), stored, sources, wanted.shapes)
@@ -322,13 +323,13 @@ def match_dcp(
     stored = {key: header for key, header in headers.items() if not key.startswith(_OTHER_STATES)}
     names = {name: name for name in stored}
     if is_titan_02(stored):
-        require_family(folder, stored, wanted.shapes)
+        _require_family_of_02(folder, stored, wanted.shapes)
         names = {current_name(name): name for name in stored}
     sources = {name: names.get(name, name) for name in wanted.shapes}
     _require_all(folder, stored, sources, wanted.shapes)
     is_compared = compare_tied and {HEAD, EMBEDDING} <= sources.keys()
     if is_compared and not _is_within(sources[HEAD], wanted.ignored):
-        require_equal_dcp(folder, stored, sources[HEAD], EMBEDDING)
+        _require_tied_dcp(folder, stored, sources[HEAD], EMBEDDING)
     modules = {name.partition(".")[0] for name in sources.values()}
     of_model = {
         key for key in stored if key.partition(".")[0] in modules or key.endswith((".weight", ".bias"))
@@ -404,7 +405,7 @@ def _check_unused(folder: str, stored: set[str], sources: Mapping[str, str], ign
         raise UserError(
             f"{SETTING}: the model has no place for {len(refused)} tensor(s) in {folder}: "
             f"{', '.join(kinds[:5])}{', ...' * (len(kinds) > 5)}. Choose the model that they belong to; to train "
-            f"without them, list them or their modules in {IGNORE}"
+            f"without them, list them or their modules in {IGNORE_SETTING}"
         )
     return f"only the first {layers} of {1 + max(map(_layer_of, unused))} layers are loaded" if unused else ""
 
@@ -418,7 +419,7 @@ def _is_within(name: str, patterns: Collection[str]) -> bool:
     return any(fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*") for pattern in patterns)
 
 
-def require_equal_safetensors(folder: Path, stored: Mapping[str, Header], embedding: str) -> None:
+def _require_tied_safetensors(folder: Path, stored: Mapping[str, Header], embedding: str) -> None:
     """Raise UserError if `HEAD` differs from ``embedding``."""
     from safetensors import SafetensorError, safe_open
 
@@ -430,7 +431,8 @@ def require_equal_safetensors(folder: Path, stored: Mapping[str, Header], embedd
             first = heads.get_slice(HEAD)
             second = embeddings.get_slice(embedding)
             count = first.get_shape()[0]
-            blocks = (slice(start, min(start + ROWS, count)) for start in range(0, count, ROWS))
+            starts = range(0, count, COMPARED_ROWS)
+            blocks = (slice(start, min(start + COMPARED_ROWS, count)) for start in starts)
             is_equal = first.get_shape() == second.get_shape() and all(
                 first[rows].float().equal(second[rows].float()) for rows in blocks
             )
@@ -440,7 +442,7 @@ def require_equal_safetensors(folder: Path, stored: Mapping[str, Header], embedd
         raise _untied(str(folder), HEAD, embedding)
 
 
-def require_equal_dcp(folder: str, stored: Mapping[str, Header], head: str, embedding: str) -> None:
+def _require_tied_dcp(folder: str, stored: Mapping[str, Header], head: str, embedding: str) -> None:
     """Raise UserError if two tensors of a checkpoint in TorchTitan's format differ."""
     import torch
     import torch.distributed.checkpoint as dcp
@@ -470,12 +472,12 @@ def is_titan_02(keys: Collection[str]) -> bool:
 
 def current_name(name: str) -> str:
     """Translate the name of a tensor of TorchTitan 0.2 to that of 0.3."""
-    for old, new in _RENAMED.items():
+    for old, new in _RENAMED_AFTER_02.items():
         name = re.sub(old, new, name)
     return name
 
 
-def require_family(folder: str, stored: Collection[str], wanted: Collection[str]) -> None:
+def _require_family_of_02(folder: str, stored: Collection[str], wanted: Collection[str]) -> None:
     """Raise UserError unless the ``stored`` tensors are Llama 3's or Qwen3's, and of the family of any ``wanted`` ones."""
     family = _family(stored)
     problem = f"{SETTING}: {folder} holds a {family} model of TorchTitan 0.2"
@@ -489,4 +491,5 @@ def require_family(folder: str, stored: Collection[str], wanted: Collection[str]
 
 
 def _family(names: Collection[str]) -> str:
-    return next((family for family, mark in _MARKS.items() if any(mark in name for name in names)), "llama3")
+    marked = (family for family, mark in _FAMILY_MARKS.items() if any(mark in name for name in names))
+    return next(marked, "llama3")

@@ -142,7 +142,8 @@ class IslandCheckpointManager(WarmStart):
             "exclude_from_loading": sorted(config.exclude_from_loading),
         }
         self._choice = Choice(None, True)
-        self._ranks, self._parts = Ranks(), OuterParts(lends_files=True)
+        self._ranks = Ranks()
+        self._parts = OuterParts(lends_files=True)
         self.pg = self._ranks.group  # TorchTitan's group times out after 30 minutes
         self._saving = Saving(
             self._ranks,
@@ -160,7 +161,9 @@ class IslandCheckpointManager(WarmStart):
         self, outer_state: Callable[[], State], taken: Callable[[], int], trace: Trace, drain: DrainFlag
     ) -> None:
         """``outer_state`` returns the state to save, which is empty on ranks without one. ``taken`` counts the heals."""
-        self.outer_state, self.taken, self.trace = outer_state, taken, trace
+        self.outer_state = outer_state
+        self.taken = taken
+        self.trace = trace
         for name in ("dcp_save", "maybe_wait_for_saving", "maybe_wait_for_staging"):
             setattr(self, name, drain.watch(getattr(self, name), "checkpoint write"))
 
@@ -185,8 +188,6 @@ class IslandCheckpointManager(WarmStart):
         """See ``IslandMilestones.keep_earlier_final``."""
         if self.enable and not self.load_only and self._saving.milestones is not None:
             self._saving.milestones.keep_earlier_final()
-
-    # ---- saving ----------------------------------------------------------------------------------------------------
 
     def latest_step(self, loaded: int) -> int | None:
         """Return the step of this job's latest save, or else ``loaded``. Return None after a rollback without a save."""
@@ -226,10 +227,11 @@ class IslandCheckpointManager(WarmStart):
             try:
                 saved = bool(super()._save(curr_step, last_step))
             except OSError:
-                if not self._saving.made_room:
+                if not self._saving.has_freed_space:
                     raise
                 saved = bool(super()._save(curr_step, last_step))
-        self._saved, self._rolled_back = (curr_step, self.taken()), False
+        self._saved = (curr_step, self.taken())
+        self._rolled_back = False
         return saved
 
     def dcp_save(
@@ -267,7 +269,7 @@ class IslandCheckpointManager(WarmStart):
         written: Future[None] = Future()
         try:
             writer = hashing_writer(save.folder, save.hashes) if self._hashes_in_passing else None
-            with checkpoint_group(self.pg, writer=writer):
+            with _on_checkpoint_group(self.pg, writer=writer):
                 super().dcp_save(state_dict, str(save.folder), async_mode, enable_garbage_collection, to_hf)
             written.set_result(None)
         except CheckpointException as error:  # raised on all ranks
@@ -321,7 +323,7 @@ class IslandCheckpointManager(WarmStart):
         self.maybe_wait_for_saving()
         if self._saved != (step, self.taken()):
             return "the model has values that are not finite"
-        if self._saving.durable != step and self._saving.made_room:
+        if self._saving.durable != step and self._saving.has_freed_space:
             self._saved = (0, 0)
             self.save(step)
             self.maybe_wait_for_saving()
@@ -334,8 +336,6 @@ class IslandCheckpointManager(WarmStart):
             if self._saving.milestones is not None:
                 self._saving.milestones.wait()
         super()._close()
-
-    # ---- loading ---------------------------------------------------------------------------------------------------
 
     def _load(self, step: int = -1) -> bool:
         """Load a checkpoint. ``step`` and ``exclude_from_loading`` apply only to the first incarnation given them.
@@ -368,34 +368,35 @@ class IslandCheckpointManager(WarmStart):
         folder = Path(self.folder)
         step = self._asked["load_step"]
         self.asked_step = step, choice.is_asked
-        if (seal := choice.seal) is not None and (record := self.record) is not None:
-            self._on_rank_zero(lambda _: check_resume(record, folder / step_name(seal.step), seal.files))
-        if seal is not None and not seal.is_resumable:
-            return self._load_final_model(seal)
+        marker = choice.seal
+        if marker is not None and (record := self.record) is not None:
+            self._on_rank_zero(lambda _: check_resume(record, folder / step_name(marker.step), marker.files))
+        if marker is not None and not marker.is_resumable:
+            return self._load_final_model(marker)
         self.exclude_from_loading = list(self._config.exclude_from_loading) if choice.excludes else []
-        if choice.seal is not None and choice.seal.step > 0:
-            self.exclude_from_loading += self._missing_states(choice.seal.step, choice.seal.states)
+        if marker is not None and marker.step > 0:
+            self.exclude_from_loading += self._missing_states(marker.step, marker.states)
         if self._ranks.rank == 0 and not self.load_only:
             parameters = sum(p.numel() for p in model_parameters(self.states[MODEL].model))
             nbytes = int(parameters * self._config.bytes_per_parameter)
             if words := space_shortage(folder, nbytes, self.keep_latest_k):
                 logger.warning("%s", words)
         # Without the trainer's state, the island starts at step 0 and has no use for the outer state.
-        if seal is not None and choice.unverified and TRAIN_STATE not in self.exclude_from_loading:
-            self._verify_outer(seal.step, choice.unverified)
+        if marker is not None and choice.unverified and TRAIN_STATE not in self.exclude_from_loading:
+            self._verify_outer(marker.step, choice.unverified)
         loaded = bool(super()._load(-1))
         request = lambda run: rollbacks.request_for_load_step(run, folder, step)
         is_rollback = choice.goes_back and not self.load_only and self._on_rank_zero(request)
-        if choice.seal is not None and choice.goes_back and not is_rollback and self.trace is not None:
-            self.trace.event("rewind", step=choice.seal.step)
+        if marker is not None and choice.goes_back and not is_rollback and self.trace is not None:
+            self.trace.event("rewind", step=marker.step)
         optimizers = self.states[OPTIMIZER].optimizers
         if not any(self._ranks.collect(has_trained(optimizers))):
             for optimizer in optimizers:  # as when it was saved, so that the learning rate warms up again
                 optimizer.state.clear()
-        self._step = 0 if choice.seal is None else choice.seal.step
+        self._step = 0 if marker is None else marker.step
         trainer = self.states[TRAIN_STATE]
-        if choice.seal is not None and hasattr(trainer, "ntokens_seen"):  # counted per rank
-            trainer.ntokens_seen = trainer.ntokens_seen * choice.seal.readers // self._readers()
+        if marker is not None and hasattr(trainer, "ntokens_seen"):  # counted per rank
+            trainer.ntokens_seen = trainer.ntokens_seen * marker.readers // self._readers()
         return loaded
 
     def _verify_outer(self, step: int, files: Files) -> None:
@@ -423,14 +424,14 @@ class IslandCheckpointManager(WarmStart):
         early.start(described[0][OUTER])
         return self._parts.read(folder, allocate=self.allocate_outer, on_read=early.loaded)
 
-    def _load_final_model(self, seal: CommitMarker) -> bool:
+    def _load_final_model(self, marker: CommitMarker) -> bool:
         """Load the step and the weights of a finished run that has saved only its model."""
         self.has_only_final_model = True
-        self.has_weights = ".metadata" in seal.files
+        self.has_weights = ".metadata" in marker.files
         self.exclude_from_loading = [name for name in self.states if name != MODEL]
         trainer = self.states[TRAIN_STATE]  # a user's trainer may have further entries
-        trainer.load_state_dict(trainer.state_dict() | {"step": seal.step, "ntokens_seen": 0})
-        self._step = seal.step
+        trainer.load_state_dict(trainer.state_dict() | {"step": marker.step, "ntokens_seen": 0})
+        self._step = marker.step
         return self.has_weights and bool(super()._load(-1))
 
     def _choose(self, folder: Path, asked: dict[str, Any], discarded: Collection[Path]) -> Choice:
@@ -461,7 +462,9 @@ class IslandCheckpointManager(WarmStart):
             if self._ranks.rank == 0:
                 logger.info("the rollback discards %s", path)
         if step < self._step:
-            self._rolled_back, self._step, self._saved = True, step, (0, 0)
+            self._rolled_back = True
+            self._step = step
+            self._saved = (0, 0)
 
     def _on_rank_zero(self, call: Callable[[Path], T]) -> T | None:
         """Return ``call(run folder)`` on all ranks, or None without a trace. Raises UserError on all ranks."""
@@ -519,7 +522,7 @@ class IslandCheckpointManager(WarmStart):
         if files:
             reader = VerifyingReader(Path(checkpoint_id), share(files, self._ranks), self._ranks.collect)
         try:
-            with checkpoint_group(self.pg, reader=reader):
+            with _on_checkpoint_group(self.pg, reader=reader):
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
         except AssertionError as error:
             if "dp_degree is inconsistent" not in str(error):  # as TorchTitan's loaders word it
@@ -567,7 +570,7 @@ class IslandCheckpointManager(WarmStart):
 
 
 @contextmanager
-def checkpoint_group(
+def _on_checkpoint_group(
     group: dist.ProcessGroup | None,
     writer: dcp.StorageWriter | None = None,
     reader: dcp.StorageReader | None = None,

@@ -142,14 +142,18 @@ class Saving:
     ) -> None:
         self.durable: int | None = None
         """Step of this incarnation's last durable save; the same on all ranks."""
-        self.made_room = False
+        self.has_freed_space = False
         """Whether disk space was freed after the last failed save; the same on all ranks."""
         self.refusal = ""
         """Reason for the last failed save; set on rank 0."""
         self.milestones: IslandMilestones | None = None
         """Is offered every committed checkpoint; set on rank 0."""
-        self._ranks, self._parts, self._keep, self._slow_s = ranks, parts, keep, slow_s
-        self._delete, self._event = delete, event
+        self._ranks = ranks
+        self._parts = parts
+        self._keep = keep
+        self._slow_s = slow_s
+        self._delete = delete
+        self._event = event
         self._count = 0
 
     def begin(self, save: Save) -> None:
@@ -193,7 +197,7 @@ class Saving:
             self._abort(save, problem)
         if not isinstance(problem, OSError):
             raise failed or RuntimeError(f"another rank could not save step {save.step}: {problem}")
-        self.made_room = self._ranks.tell(self._free_space(save.target.parent, problem))
+        self.has_freed_space = self._ranks.tell(self._free_space(save.target.parent, problem))
         if save.last:
             problem.filename = str(save.target)  # report where space is needed
             raise problem
@@ -213,7 +217,7 @@ class Saving:
             return None
         try:
             newest = max((marker.number for _, marker in complete_checkpoints(save.target.parent)), default=0)
-            seal = CommitMarker(
+            marker = CommitMarker(
                 step=save.step,
                 number=newest + 1,
                 files={name: entry for of_one in files for name, entry in sorted(of_one.items())},
@@ -221,7 +225,7 @@ class Saving:
                 readers=save.readers,
                 asked=save.asked,
             )
-            write_marker(save.folder, seal)
+            write_marker(save.folder, marker)
             if self.milestones is not None and save.target.exists():  # it may be reading that folder
                 self.milestones.wait()
             if replaced := publish(save.folder, save.target):
@@ -229,23 +233,22 @@ class Saving:
         except OSError as error:
             return error
         if save.state[0]:
-            self._parts.are_in(save.target, save.state, seal.files)
+            self._parts.are_in(save.target, save.state, marker.files)
         seconds = time.monotonic() - save.began
-        logger.info("step %d is on the disk: %.3f GB in %.1f s", save.step, seal.nbytes / 1e9, seconds)
-        details = {"path": str(save.target), "seconds": seconds, "bytes": seal.nbytes}
+        logger.info("step %d is on the disk: %.3f GB in %.1f s", save.step, marker.nbytes / 1e9, seconds)
+        details = {"path": str(save.target), "seconds": seconds, "bytes": marker.nbytes}
         self._event("checkpoint", step=save.step, **details, durable=True)
         if save.state[0]:
             self._discard_lost(save.target.parent)
         if self.milestones is not None:
-            self.milestones.offer(save.target, seal)
+            self.milestones.offer(save.target, marker)
         return None
 
     def _discard_lost(self, folder: Path) -> None:
         """Discard what a lost fork has left. That waits for a checkpoint of the winner, so that the island always has one."""
+        before = self.milestones.wait if self.milestones else lambda: None
         try:
-            for path in discard_lost(
-                folder, before=self.milestones.wait if self.milestones else lambda: None
-            ):
+            for path in discard_lost(folder, before=before):
                 logger.info(
                     "%s is discarded, because its history has lost against one with more tokens", path
                 )
@@ -300,11 +303,8 @@ class Saving:
 
     def _abort(self, save: Save, reason: OSError | str) -> None:
         why = unwritable(save.target, reason, "checkpoint.folder") if isinstance(reason, OSError) else reason
-        if (
-            getattr(reason, "errno", None) in NO_ROOM
-            and not self._keep
-            and discarded_checkpoints(save.target.parent)
-        ):
+        is_full = getattr(reason, "errno", None) in NO_ROOM
+        if is_full and not self._keep and discarded_checkpoints(save.target.parent):
             why = f"{why}; {save.target.with_name(DISCARDED)} holds checkpoints that a rollback has discarded"
         self.refusal = str(why)
         self._report(f"step {save.step} is not saved: {why}")

@@ -32,7 +32,7 @@ DCP_FILE = ".distcp"
 OUTER_FILE = ".safetensors"
 """Suffixes of the tensor files in a checkpoint from which training can resume."""
 
-ALERT = "load_step"
+LOAD_STEP_ALERT = "load_step"
 
 
 class Damaged(Exception):
@@ -84,7 +84,8 @@ def choose(
     newest = next((one.seal for one in found if one.seal), None)
     obeyed = newest.asked if newest else {}
     step = asked["load_step"] if obeyed.get("load_step") != asked["load_step"] else -1
-    excludes = step != -1 or obeyed.get("exclude_from_loading") != asked["exclude_from_loading"]
+    is_asked = step != -1
+    excludes = is_asked or obeyed.get("exclude_from_loading") != asked["exclude_from_loading"]
     wrong = []
     # Log the incomplete ones, then try the newest.
     ordered = sorted(found, key=lambda one: (one.seal is not None, one.path in discarded))
@@ -93,7 +94,7 @@ def choose(
         unverified = _verified_by_loading(one, candidates[i + 1 :]) if load else {}
         why = _rejection_reason(one, unverified, ranks, ends_run)
         if not why and one.seal:
-            choice = Choice(one.seal, excludes, step != -1 and one.seal != newest, step != -1, unverified)
+            choice = Choice(one.seal, excludes, is_asked and one.seal != newest, is_asked, unverified)
             try:
                 if load:
                     load(choice)
@@ -103,7 +104,7 @@ def choose(
         wrong.append(f"{one.path.name} ({why})")
         if ranks.rank == 0:
             logger.warning("checkpoint.folder: %s is not used, and left as it is: %s", one.path, why)
-    if step != -1:
+    if is_asked:
         there = ", ".join(str(one.seal.step) for one in found if one.seal) or "none"
         what = f"cannot be used: {wrong[0]}" if wrong else "does not exist"
         raise Absent(
@@ -162,9 +163,9 @@ def _tidy(folder: Path, delete: Callable[[Path], None]) -> list[Found]:
 
 def _verified_by_loading(one: Found, fallbacks: Sequence[Found]) -> Files:
     """Return a checkpoint's tensor files, unless damaged values from them could outlast the loading of a fallback."""
-    seals = [each.seal for each in (one, *fallbacks) if each.seal and each.seal.is_resumable]
+    markers = [each.seal for each in (one, *fallbacks) if each.seal and each.seal.is_resumable]
     # Of step 0, TorchTitan loads only the model.
-    loaded_states = {(frozenset(seal.states), seal.readers, seal.step > 0) for seal in seals}
+    loaded_states = {(frozenset(each.states), each.readers, each.step > 0) for each in markers}
     if one.seal is None or not one.seal.is_resumable or len(loaded_states) > 1:
         return {}
     return {name: entry for name, entry in one.seal.files.items() if name.endswith((DCP_FILE, OUTER_FILE))}
@@ -204,9 +205,13 @@ class LoadStepCheck:
     """
 
     def __init__(self, trace: Trace, method: SemiSync, asked: int, is_loaded: bool, interval: int) -> None:
-        self._trace, self._method, self._interval = trace, method, interval
-        self._asked, self._is_loaded = asked, is_loaded
-        self._is_watching, self._has_notice = asked >= 0, False
+        self._trace = trace
+        self._method = method
+        self._interval = interval
+        self._asked = asked
+        self._is_loaded = is_loaded
+        self._is_watching = asked >= 0
+        self._has_notice = False
 
     def joined(self, step: int) -> None:
         if self._is_watching and not (self._is_loaded and -self._interval <= step - self._asked <= 1):
@@ -214,18 +219,20 @@ class LoadStepCheck:
 
     def trained(self, step: int) -> None:
         if self._has_notice:  # every job of a chain has the setting, so this is no lasting alert
-            self._trace.alert(ALERT, "")
+            self._trace.alert(LOAD_STEP_ALERT, "")
             self._has_notice = False
         self.joined(step - 1)
         self._is_watching = False
 
     def _report(self, step: int) -> None:
-        asked, rollbacks = self._asked, self._method.rollbacks
+        asked = self._asked
+        rollbacks = self._method.rollbacks
         is_followed = bool(rollbacks) and abs(rollbacks[-1].step - self._method.progress(asked)) <= 1
-        self._is_watching, self._has_notice = False, is_followed or not self._is_loaded
+        self._is_watching = False
+        self._has_notice = is_followed or not self._is_loaded
         what = "applies once, and was applied before" if self._has_notice else "did not take effect"
         self._trace.alert(
-            ALERT,
+            LOAD_STEP_ALERT,
             f"checkpoint.load_step = {asked} {what}: the island continues from step {step}; to return the whole run "
             f'to step {asked} now, use `torchtitan-diloco rollback`, or with method "sync" or "gossip", set '
             "checkpoint.load_step on all islands",

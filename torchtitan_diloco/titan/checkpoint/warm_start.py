@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch import nn
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystem
 from torchtitan.components.checkpointer import DATALOADER, MODEL, OPTIMIZER, TRAIN_STATE
@@ -23,7 +25,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.outer.samples.assignment import furthest
 from torchtitan_diloco.outer.samples.leases import run_positions
-from torchtitan_diloco.store.branch_point import BranchPoint, Stored
+from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, Stored
 from torchtitan_diloco.store.commit_marker import broken
 from torchtitan_diloco.store.dcp_metadata import first_failure, stored_keys
 from torchtitan_diloco.store.folder import StepPaths
@@ -53,10 +55,9 @@ from torchtitan_diloco.util.versions import V04
 
 logger = logging.getLogger(__name__)
 
-PATH = "checkpoint.initial_load_path"
 _TITAN_LOGGER = "torchtitan.components.checkpointer.base" if V04 else ""
 
-_HYPERPARAMETERS = ("initial_lr", "betas", "eps", "weight_decay")
+_HYPERPARAMETERS_OF_02 = ("initial_lr", "betas", "eps", "weight_decay")
 """Loaded only so that the trainer reports those that the run changes."""
 
 
@@ -136,15 +137,13 @@ class WarmStart(CheckpointManager):
         point: BranchPoint | UserError = self._ranks.tell(found)
         if isinstance(point, UserError):
             raise point
-        require_undamaged(folder, self._ranks)
-        if self.record is not None and (
-            warning := check_branch(
-                self.record.identity, point, self._config.chosen_rope, self._config.allow_changes
-            )
-        ):
-            self.warnings += (warning,)
+        _require_undamaged(folder, self._ranks)
+        if self.record is not None:
+            config = self._config
+            if warning := check_branch(self.record.identity, point, config.chosen_rope, config.allow_changes):
+                self.warnings += (warning,)
         for peer in point.peers:
-            require_undamaged(peer.folder, self._ranks, anchors_only=True)
+            _require_undamaged(peer.folder, self._ranks, anchors_only=True)
         return point
 
     def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
@@ -173,18 +172,18 @@ class WarmStart(CheckpointManager):
         loader = state_dict.pop(DATALOADER, None)
         adapter = self.sd_adapter
         if weights and self.initial_load_in_hf:
-            self.sd_adapter = MatchedAdapter(adapter, weights)
+            self.sd_adapter = _MatchedAdapter(adapter, weights)
         try:
             if weights and is_02:
                 states = {name: state for name, state in self.states.items() if name in (MODEL, *state_dict)}
-                load_02(checkpoint_id, states, weights.sources, held, self._ranks.group)
+                _load_02(checkpoint_id, states, weights.sources, held, self._ranks.group)
             else:
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
         except CheckpointException as error:
             _, reason = first_failure(error)
             what = reason.rstrip(".")
             raise UserError(
-                f"{PATH}: {checkpoint_id} is damaged, or not of the model that [model] names ({what})"
+                f"{SETTING}: {checkpoint_id} is damaged, or not of the model that [model] names ({what})"
             ) from error
         finally:
             self.sd_adapter = adapter
@@ -219,9 +218,8 @@ class WarmStart(CheckpointManager):
         optimizers = self.states[OPTIMIZER].optimizers
         # The state of a user's optimizer may have any names. The load reports those that it lacks.
         is_known = all(isinstance(each, Muon | torch.optim.Adam | torch.optim.AdamW) for each in optimizers)
-        known, muon = zip(
-            *self._ranks.collect((is_known, any(isinstance(each, Muon) for each in optimizers))), strict=True
-        )
+        has_muon = any(isinstance(each, Muon) for each in optimizers)
+        known, muon = zip(*self._ranks.collect((is_known, has_muon)), strict=True)
         return all(known) and any(muon) != any(key.endswith(".momentum_buffer") for key in held)
 
     def _match(self, folder: str, state_dict: Mapping[str, torch.Tensor]) -> InitialWeights:
@@ -247,7 +245,8 @@ class WarmStart(CheckpointManager):
         weights: InitialWeights | UserError = self._ranks.tell(found)
         if isinstance(weights, UserError):
             raise weights
-        self.warnings += (weights.warning,) if weights.warning else ()
+        if weights.warning:
+            self.warnings += (weights.warning,)
         return weights
 
     def _require_names(self, state_dict: Mapping[str, torch.Tensor]) -> None:
@@ -265,7 +264,7 @@ def some(names: Sequence[str]) -> str:
     return first_names(names, 1)
 
 
-def require_undamaged(folder: Path, ranks: Ranks, anchors_only: bool = False) -> None:
+def _require_undamaged(folder: Path, ranks: Ranks, anchors_only: bool = False) -> None:
     """Verify the hashes of an island checkpoint or a milestone, since nothing else detects a flipped bit. Raises UserError.
 
     Plain TorchTitan checkpoints have no hashes. Call on all ranks, which share the reading.
@@ -279,7 +278,7 @@ def require_undamaged(folder: Path, ranks: Ranks, anchors_only: bool = False) ->
     except ValueError as error:
         why = str(error)
     if damage := next(filter(None, ranks.collect(why)), ""):
-        raise UserError(f"{PATH}: {folder} is damaged: {damage}; copy it again, or give another one")
+        raise UserError(f"{SETTING}: {folder} is damaged: {damage}; copy it again, or give another one")
 
 
 def unknown_to_hf(adapter: Any, state_dict: Mapping[str, torch.Tensor]) -> list[str]:
@@ -299,10 +298,10 @@ def _blank(state_dict: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 def names_in(folder: str) -> set[str]:
     """Return the flat keys of a TorchTitan checkpoint. Raises UserError if its metadata is unreadable."""
-    return stored_keys(folder, PATH)
+    return stored_keys(folder, SETTING)
 
 
-def go_on_reading(loader: Any, folder: str, held: set[str], group: Any = None) -> str:
+def go_on_reading(loader: Any, folder: str, held: set[str], group: dist.ProcessGroup | None = None) -> str:
     """Restore a data loader's position from a checkpoint. Return "" on success, else the reason. Call on all ranks."""
     there = {name.partition(".")[2] for name in held if name.startswith(f"{DATALOADER}.")}
     state = loader.state_dict()
@@ -319,12 +318,12 @@ def go_on_reading(loader: Any, folder: str, held: set[str], group: Any = None) -
     except UserError as error:  # saved for a different corpus or sample order
         return str(error)
     if assign is not None:
-        by_all = read_by_all(Path(folder))
+        by_all = _positions_of_run(Path(folder))
         assign(begin | furthest(by_all, loader.positions()))
     return ""
 
 
-def read_by_all(folder: Path) -> dict[str, int]:
+def _positions_of_run(folder: Path) -> dict[str, int]:
     """Return the whole run's stream positions, if an island wrote the checkpoint."""
     try:
         description = json.loads(StepPaths(folder).description.read_text())
@@ -333,7 +332,7 @@ def read_by_all(folder: Path) -> dict[str, int]:
     return run_positions(description.get("outer", description))
 
 
-class MatchedAdapter:
+class _MatchedAdapter:
     """Wraps a model's state dict adapter for one load, which uses the files and names that `match_safetensors` chose."""
 
     def __init__(self, adapter: Any, weights: InitialWeights) -> None:
@@ -365,12 +364,12 @@ class _ChosenFiles(FileSystem):
         return [str(file) for file in self._files]
 
 
-def load_02(
+def _load_02(
     folder: str,
     states: Mapping[str, Any],
     sources: Mapping[str, str],
     held: Collection[str],
-    group: Any,
+    group: dist.ProcessGroup | None,
 ) -> None:
     """Load the weights, Adam's state and the other ``states`` from TorchTitan 0.2, with any sharding on either side.
 
@@ -384,33 +383,33 @@ def load_02(
     request = {sources[name]: tensor for name, tensor in weights.items() if name in sources}
     request |= {name: state for name, state in states.items() if name not in (MODEL, OPTIMIZER)}
     adam = states[OPTIMIZER].state_dict() if OPTIMIZER in states else {}
-    stored_keys: dict[str, str] = {}
+    stored_names: dict[str, str] = {}
     fused: dict[str, list[torch.Tensor]] = {}
     for key, value in adam.items():
         kind, _, rest = key.partition(".")
         parameter, _, entry = rest.rpartition(".")
-        parts = _parts(parameter)
+        parts = _unfused_names(parameter)
         keys = [f"{OPTIMIZER}.{kind}.{sources[part]}.{entry}" for part in parts]
         if kind == "state" and entry != "step" and len(parts) > 1:
             fused[key] = [empty_part(value, weights[part].shape) for part in parts]
             request |= zip(keys, fused[key], strict=True)
-        elif kind == "state" or (entry in _HYPERPARAMETERS and keys[0] in held):
-            stored_keys[key] = keys[0]
+        elif kind == "state" or (entry in _HYPERPARAMETERS_OF_02 and keys[0] in held):
+            stored_names[key] = keys[0]
             request[keys[0]] = value
     dcp.load(request, checkpoint_id=folder, process_group=group)
     states[MODEL].load_state_dict(weights)
     for key, moments in fused.items():
         fuse_qkv(moments, _head_dim(states[MODEL].model), adam[key])
     if adam:
-        states[OPTIMIZER].load_state_dict(adam | {key: request[old] for key, old in stored_keys.items()})
+        states[OPTIMIZER].load_state_dict(adam | {key: request[old] for key, old in stored_names.items()})
 
 
-def _parts(parameter: str) -> list[str]:
+def _unfused_names(parameter: str) -> list[str]:
     """Return the names that the model's state dict has for a parameter. Only the optimizer's state stays fused."""
     if ".wqkv." not in parameter:
         return [parameter]
     return [parameter.replace(".wqkv.", f".{part}.") for part in QKV]
 
 
-def _head_dim(model_parts: Collection[Any]) -> int:
+def _head_dim(model_parts: Sequence[nn.Module]) -> int:
     return next(module.head_dim for _, module in qkv_modules(model_parts))

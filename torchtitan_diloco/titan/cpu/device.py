@@ -83,8 +83,11 @@ class GlooCollectives:
     def __getattr__(self, name: str) -> Any:
         return getattr(dist, name)
 
-    def all_to_all(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: Any = None) -> None:
-        sent, sizes = torch.cat([part.flatten() for part in inputs]), [part.numel() for part in outputs]
+    def all_to_all(
+        self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: dist.ProcessGroup | None = None
+    ) -> None:
+        sent = torch.cat([part.flatten() for part in inputs])
+        sizes = [part.numel() for part in outputs]
         received = sent.new_empty(sum(sizes))
         dist.all_to_all_single(received, sent, sizes, [part.numel() for part in inputs], group=group)
         for output, values in zip(outputs, received.split(sizes), strict=True):

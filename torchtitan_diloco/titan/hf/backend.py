@@ -54,7 +54,7 @@ def allow_graphs(layers: int) -> None:
 
 
 @contextmanager
-def always_packed() -> Iterator[None]:
+def _always_packed() -> Iterator[None]:
     """Give a batch without a document boundary the same kind of mask as any other, so that it needs no other graph.
 
     ``transformers`` has no option for that.
@@ -238,7 +238,7 @@ class TransformersModel(HFTransformerModel):
         return self
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        with always_packed():
+        with _always_packed():
             return super().forward(*args, **kwargs)
 
     def get_attention_masks(self, positions: torch.Tensor) -> None:

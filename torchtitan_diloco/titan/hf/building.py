@@ -103,9 +103,8 @@ def _other_kind(model: Any) -> str:
     if {"vision_config", "audio_config"} & model.config.sub_configs.keys():
         return "it is a multimodal model"
     for path, module in model.named_modules():
-        is_in_layer = any(
-            part.isdigit() for part in path.split(".")
-        )  # a dense model may have the attribute too
+        # A dense model may have the attribute too, outside its layers.
+        is_in_layer = any(part.isdigit() for part in path.split("."))
         if is_in_layer and (path.endswith("experts") or getattr(module, "num_experts", 0)):
             return f"it is a mixture of experts ({path}), whose load the backend would not balance"
     if any(isinstance(module, torch.nn.Conv1d) for module in model.modules()):

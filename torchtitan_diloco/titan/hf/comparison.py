@@ -29,9 +29,9 @@ DOCUMENTS = (3 * WINDOW, 2 * WINDOW)
 TOLERANCE = 1e-4
 """Relative to the largest logit. Two attention kernels differ by about a hundredth of that."""
 
-_TOKENS = 3
+_META_TOKENS = 3
 
-TOKENS = 3 * WINDOW
+FIELD_TOKENS = 3 * WINDOW
 FIELD_TOLERANCE = 1e-6
 """Relative to the largest logit. Equal models run the same kernels, so they do not even differ by rounding."""
 _ROPE = "rope_parameters"
@@ -39,25 +39,25 @@ _ROPE = "rope_parameters"
 
 def require_same_logits(fields: Fields) -> None:
     """Raise UserError unless the backend computes the logits of ``transformers`` for this config.json."""
-    if reason := _refusal(json.dumps(fields)):
+    if reason := _rejection_reason(json.dumps(fields)):
         raise UserError(f'model.hf_config: "{fields["model_type"]}" cannot be trained here, because {reason}')
 
 
 @cache
-def _refusal(text: str) -> str:
+def _rejection_reason(text: str) -> str:
     fields = json.loads(text)
     if reason := obstacle(fields):
         return reason
     try:
-        with seeded():
-            whole = completed(fields)
-            (small,) = shrunk(whole)
-            theirs = random_model(small)
+        with _seeded():
+            whole = _completed(fields)
+            (small,) = _shrunk(whole)
+            theirs = _random_model(small)
             documents = [torch.randint(VOCABULARY, (1, length)) for length in DOCUMENTS]
             cause = _unsupported(theirs, documents) or _difference(small, theirs, documents)
     except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
         cause = f"a shrunk copy of it fails, so it cannot be compared with transformers ({brief(error)})"
-    return f"{cause}; {OTHER_MODEL}" if cause else misfit(whole, small)
+    return f"{cause}; {OTHER_MODEL}" if cause else _size_mismatch(whole, small)
 
 
 def _unsupported(theirs: Any, documents: list[torch.Tensor]) -> str:
@@ -118,18 +118,18 @@ def _separate_logits(model: Any, documents: list[torch.Tensor]) -> torch.Tensor:
     return torch.cat([model(document).logits for document in documents], 1)
 
 
-def _agree(logits: torch.Tensor, expected: torch.Tensor) -> bool:
-    return bool((logits - expected).abs().max() <= TOLERANCE * expected.abs().max())
+def _agree(logits: torch.Tensor, expected: torch.Tensor, tolerance: float = TOLERANCE) -> bool:
+    return bool((logits - expected).abs().max() <= tolerance * expected.abs().max())
 
 
-def misfit(fields: Fields, small: Fields) -> str:
+def _size_mismatch(fields: Fields, small: Fields) -> str:
     """Find sizes that do not fit each other, which the shrunk copy ``small`` cannot show.
 
     Return the cause and its remedy, or "" if the model runs at its own sizes on the meta device.
     """
-    failure = _failure(fields)
+    failure = _failure_on_meta(fields)
     # The copy runs with values. If it fails without them, the cause is the meta device.
-    if not failure or _failure(small):
+    if not failure or _failure_on_meta(small):
         return ""
     shape = hf_config.shape(fields)
     return (
@@ -138,10 +138,10 @@ def misfit(fields: Fields, small: Fields) -> str:
     )
 
 
-def _failure(fields: Fields) -> str:
+def _failure_on_meta(fields: Fields) -> str:
     try:
         with torch.device("meta"), _ConditionsAreFalse():
-            causal_lm(fields, "eager").eval()(torch.zeros(1, _TOKENS, dtype=torch.long))
+            causal_lm(fields, "eager").eval()(torch.zeros(1, _META_TOKENS, dtype=torch.long))
     except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
         return brief(error)
     return ""
@@ -162,8 +162,8 @@ def effective_changes(of_weights: Fields, of_model: Fields) -> dict[str, tuple[A
     Both models are run, so a field's spelling, its default and a field without effect do not count. The model may have
     only the first layers.
     """
-    original = completed(of_weights)
-    wanted = completed(of_model)
+    original = _completed(of_weights)
+    wanted = _completed(of_model)
     if wanted["num_hidden_layers"] < original["num_hidden_layers"]:
         original = hf_config.with_layers(original, list(range(wanted["num_hidden_layers"])))
     names = sorted(name for name in original.keys() | wanted.keys() if original.get(name) != wanted.get(name))
@@ -202,19 +202,19 @@ def _rope_parts(rope: dict[str, Any] | None) -> dict[str, Any]:
 def _compute_the_same(original: Fields, other: Fields) -> bool:
     """Compare the logits, at the first positions and across the context that both models have."""
     try:
-        other = completed(other)
+        other = _completed(other)
         sizes = [replace(hf_config.shape(fields), max_seq_len=0) for fields in (original, other)]
         if sizes[0] != sizes[1]:
             return False
         context = min(fields["max_position_embeddings"] for fields in (original, other))
-        with seeded():
-            first, second = map(random_model, shrunk(original, other))
+        with _seeded():
+            first, second = map(_random_model, _shrunk(original, other))
             first.get_input_embeddings().weight[::2] *= 1e-2  # so that a norm's epsilon shows
             second.load_state_dict(first.state_dict())
-            tokens = torch.randint(VOCABULARY, (1, TOKENS))
+            tokens = torch.randint(VOCABULARY, (1, FIELD_TOKENS))
             return all(
-                _compute_alike(first, second, tokens, torch.linspace(0, length - 1, TOKENS).long())
-                for length in (min(TOKENS, context), context)
+                _compute_alike(first, second, tokens, torch.linspace(0, length - 1, FIELD_TOKENS).long())
+                for length in (min(FIELD_TOKENS, context), context)
             )
     except Exception:  # noqa: BLE001  (the fields of a trial may contradict each other, or need other tensors)
         return False
@@ -224,18 +224,16 @@ def _compute_alike(first: Any, second: Any, tokens: torch.Tensor, positions: tor
     # Without a mask, transformers would take each gap in the positions for the end of a document.
     inputs = {"position_ids": positions[None], "attention_mask": torch.ones_like(tokens)}
     expected = first(tokens, **inputs).logits
-    return bool(
-        (second(tokens, **inputs).logits - expected).abs().max() <= FIELD_TOLERANCE * expected.abs().max()
-    )
+    return _agree(second(tokens, **inputs).logits, expected, FIELD_TOLERANCE)
 
 
-def completed(fields: Fields) -> Fields:
+def _completed(fields: Fields) -> Fields:
     """Return the fields with the defaults and in the spelling of the installed ``transformers``."""
     return loaded_config(fields).to_dict()
 
 
-def shrunk(*configs: Fields) -> list[Fields]:
-    """Shrink `completed` configs of the same sizes alike, so that they still differ wherever they did.
+def _shrunk(*configs: Fields) -> list[Fields]:
+    """Shrink `_completed` configs of the same sizes alike, so that they still differ wherever they did.
 
     One layer of each kind stays, and the last. Heads keep their size, on which RoPE depends.
     """
@@ -246,7 +244,7 @@ def shrunk(*configs: Fields) -> list[Fields]:
     windows = _short_windows(configs)
     narrow = [_narrowed(fields, windows) for fields in configs]
     try:
-        return [completed(hf_config.with_layers(fields, layers)) for fields in narrow]
+        return [_completed(hf_config.with_layers(fields, layers)) for fields in narrow]
     except Exception:  # noqa: BLE001  (a family may have other fields that count or name its layers)
         return narrow
 
@@ -273,7 +271,7 @@ def _narrowed(fields: Fields, windows: dict[int, int]) -> Fields:
     return fields | {name: value for name, value in replaced.items() if fields.get(name) is not None}
 
 
-def random_model(fields: Fields) -> Any:
+def _random_model(fields: Fields) -> Any:
     """Return ``transformers``' own model, with weights that are large enough to show a soft cap, and any bias."""
     model = causal_lm(fields, "eager").eval()
     for parameter in model.parameters():
@@ -282,7 +280,7 @@ def random_model(fields: Fields) -> Any:
 
 
 @contextmanager
-def seeded() -> Iterator[None]:
+def _seeded() -> Iterator[None]:
     """Draw the same numbers each time, without gradients, and leave the run's generator as it was."""
     with torch.random.fork_rng(devices=[]), torch.no_grad():
         torch.default_generator.manual_seed(0)

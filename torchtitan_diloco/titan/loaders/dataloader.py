@@ -116,7 +116,8 @@ class CorpusDataLoader(BaseDataLoader):
         weighted = zip(config.sources, self.samples, weights_of(config.sources, sizes), strict=True)
         self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
         _check_names(config.sources, self.sources)
-        self._first, self._count = dp_rank * local_batch_size, local_batch_size
+        self._first = dp_rank * local_batch_size
+        self._count = local_batch_size
         self.walk = Walk(self.sources, self.batch_size, phase=config.island_id)
         self.leases = LeaseWalk(self.sources, self.batch_size, phase=config.island_id)
         """With elastic data, the method assigns and saves these, and the streams of ``walk`` are not read."""
@@ -128,8 +129,6 @@ class CorpusDataLoader(BaseDataLoader):
         """Receives the weights of several sources, by their names in validations, before the first batch that uses them."""
         self._amended: Mapping[str, float] = {}
         self._is_reported = False
-
-    # ---- trainer interface -----------------------------------------------------------------------------------------
 
     def holds(self) -> dict[str, str]:
         """The shards this island may read, by source."""
@@ -180,9 +179,7 @@ class CorpusDataLoader(BaseDataLoader):
         """Return the zero-based epoch of the least advanced stream."""
         return (self.leases or self.walk).epoch()
 
-    # ---- TorchTitan's interface ------------------------------------------------------------------------------------
-
-    def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
+    def __iter__(self) -> Iterator[Batch]:
         reader = ReadAhead(self.samples, self._first, self._count, self.batches_per_step)
         while True:
             self._report_mixture()
@@ -216,8 +213,6 @@ class CorpusDataLoader(BaseDataLoader):
         self.walk.assign(positions)
         self.placed = True
 
-    # ---- checks ----------------------------------------------------------------------------------------------------
-
     def _check(self, seq_len: int, ranks: int, local_batch_size: int) -> None:
         config = self._config
         require_batch(
@@ -230,7 +225,7 @@ class CorpusDataLoader(BaseDataLoader):
         )
 
 
-def as_batch(sequences: Sequences) -> tuple[dict[str, torch.Tensor], torch.Tensor]:
+def as_batch(sequences: Sequences) -> Batch:
     """Convert sequences to TorchTitan's batch format without copying."""
     inputs, positions, labels = map(torch.from_numpy, sequences)
     return {"input": inputs, "positions": positions}, labels
@@ -283,7 +278,9 @@ class HeldOutLoader(BaseDataLoader):
     ) -> None:
         self._data = config.data
         self._parts = config.data.open(tokenizer.tokenizer_path, seq_len)
-        self._rank, self._ranks, self._rows = dp_rank, dp_world_size, local_batch_size
+        self._rank = dp_rank
+        self._ranks = dp_world_size
+        self._rows = local_batch_size
 
     def __iter__(self) -> Iterator[Batch]:
         return self._read(self._parts, self._rows)

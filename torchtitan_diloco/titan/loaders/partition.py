@@ -140,7 +140,8 @@ def even_batches(batches: Iterable[Batch], mesh: DeviceMesh | None, microbatches
     template = _template(step[0] if step else None, mesh)
     if template is None:
         return
-    inputs, ignored = dict(template[0]), torch.full_like(template[1], IGNORE_INDEX)
+    inputs = dict(template[0])
+    ignored = torch.full_like(template[1], IGNORE_INDEX)
     while _on_any_rank(bool(step), mesh):
         yield from step
         for _ in range(microbatches - len(step)):

@@ -37,16 +37,15 @@ logger = logging.getLogger(__name__)
 
 _PARTITION = "partition"
 
-REPORT_S = 30.0  # between two log lines of a long skip
+SKIP_REPORT_S = 30.0  # between two log lines of a long skip
 
 
 def is_splittable(config: Any) -> bool:
     """Return whether a loader's config says that `partition_training_data` will find its datasets."""
     if V04:
         return bool(grain_loader.datasets_of(config))
-    return "__init__" not in overridden(class_of(config)) and isinstance(
-        config, ParallelAwareDataloader.Config
-    )
+    has_own_constructor = "__init__" in overridden(class_of(config))
+    return not has_own_constructor and isinstance(config, ParallelAwareDataloader.Config)
 
 
 def partition_training_data(trainer: Trainer) -> "RankData | None":
@@ -55,7 +54,8 @@ def partition_training_data(trainer: Trainer) -> "RankData | None":
     Returns None for a loader that cannot be split here. Raises UserError if no data is left for this island or one of its
     ranks.
     """
-    config, loader = trainer.config, trainer.dataloader
+    config = trainer.config
+    loader = trainer.dataloader
     island, islands = (config.island.id, config.semi_sync.num_islands) if config.shared_data else (0, 1)
     if not (grain_loader.datasets_of(config.dataloader) if V04 else sources_of(loader)):
         is_ours = isinstance(loader, CorpusDataLoader)
@@ -70,13 +70,19 @@ def partition_training_data(trainer: Trainer) -> "RankData | None":
             "their samples; raise semi_sync.num_islands, use [[data.sources]], or set data.shared = false if every "
             "island has its own dataset"
         )
-    mesh = trainer.parallel_dims.get_mesh(DATA_PARALLEL) if trainer.parallel_dims.dp_enabled else None
-    rank, ranks = (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
+    rank, ranks = _data_parallel_rank(trainer)
     reader = Reader(rank=rank, ranks=ranks, island=island % islands, islands=islands)
     state = RankData(trainer, reader)
     if config.checkpoint.enable:
         trainer.checkpointer.states[DATALOADER] = state
     return state
+
+
+def _data_parallel_rank(trainer: Trainer) -> tuple[int, int]:
+    """Return this process's data-parallel rank, and the number of such ranks."""
+    dims = trainer.parallel_dims
+    mesh = dims.get_mesh(DATA_PARALLEL) if dims.dp_enabled else None
+    return (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
 
 
 def _open_part(trainer: Trainer, reader: Reader, loader: Any = None) -> tuple[Any, "PartitionState"]:
@@ -184,7 +190,8 @@ class PartitionState:
     """
 
     def __init__(self, loader: Any, reader: Reader, sizes: list[int] | None = None) -> None:
-        self._loader, self._key = loader, f"dp_rank_{reader.rank}"
+        self._loader = loader
+        self._key = f"dp_rank_{reader.rank}"
         self.is_restored = False
         parts = [source._data for source in sources_of(loader)]
         self._label = {
@@ -201,7 +208,8 @@ class PartitionState:
 
     def state_dict(self) -> dict[str, Any]:
         state: dict[str, Any] = self._loader.state_dict()
-        state[self._key] = pickle.dumps(pickle.loads(state[self._key]) | {_PARTITION: self._label})  # noqa: S301
+        position = pickle.loads(state[self._key])  # noqa: S301  (the loader has just pickled it)
+        state[self._key] = pickle.dumps(position | {_PARTITION: self._label})
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -258,14 +266,12 @@ def count_batches(
             f"data.loader_ranks, island.id, semi_sync.num_islands and the loader's settings, or, {RESTART}"
         )
     step = trainer.step if is_resumed or has_state else 0
-    batches.open(_parts(trainer, loader, data), step, has_state=has_state, may_restart=may_restart)
+    batches.open(_counted_parts(trainer, loader, data), step, has_state=has_state, may_restart=may_restart)
     return _CountedLoader(loader, batches)
 
 
-def _parts(trainer: Trainer, loader: Iterable[Any], data: RankData | None) -> Parts:
-    dims = trainer.parallel_dims
-    mesh = dims.get_mesh(DATA_PARALLEL) if dims.dp_enabled else None
-    rank, ranks = (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
+def _counted_parts(trainer: Trainer, loader: Iterable[Any], data: RankData | None) -> Parts:
+    rank, ranks = _data_parallel_rank(trainer)
     parts = Parts(loaders={rank: loader}, count=ranks, rank=rank, ranks=ranks)
     if data is not None:  # the user's ``train`` may have wrapped the loader
         split = data.parts()
@@ -278,21 +284,18 @@ def skip_merged_batches(batches: CountedBatches, setup: Setup, heartbeat: Callab
     """Skip the batches that the run has merged, or as many as there is time for before a drain. Call on all ranks."""
     if not batches.behind():
         return
-    reported = time.monotonic() - REPORT_S
+    reported = time.monotonic() - SKIP_REPORT_S
 
     def must_stop() -> bool:
         nonlocal reported
         heartbeat()
-        if setup.group.is_gateway and time.monotonic() - reported >= REPORT_S:
+        if setup.group.is_gateway and time.monotonic() - reported >= SKIP_REPORT_S:
             reported = time.monotonic()
             logger.info("the loader skips %d more batches, which the model has had", batches.behind())
         # Only the state of an outer loop tells the next job how far to skip.
         return setup.group.any(setup.drain.is_set() and setup.config.traits.shared_anchor)
 
     batches.catch_up(must_stop)
-
-
-# ---- branches --------------------------------------------------------------------------------------------------------
 
 
 def has_other_islands_loader(point: BranchPoint, island: int) -> bool:

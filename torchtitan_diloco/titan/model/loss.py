@@ -116,7 +116,8 @@ def next_token_loss(loss_fn: Any) -> Any:
     plain = CrossEntropyLoss.Config(global_vocab_size=vocab_size).build()
     if inner is not loss_fn:  # chunked
         chunked = copy.copy(loss_fn)
-        chunked.loss_fn, plain = plain, chunked
+        chunked.loss_fn = plain
+        plain = chunked
     return lambda outputs, labels: plain(outputs[0], labels[0] if isinstance(labels, tuple) else labels)
 
 

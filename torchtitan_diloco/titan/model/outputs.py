@@ -37,6 +37,7 @@ from torchtitan_diloco.outer.spec import SETTING, ModelOutputs, distance
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.model.scoring import build_model, whole_logits
 from torchtitan_diloco.titan.model.spec import shared_base
+from torchtitan_diloco.titan.own_code.checks import without_side_effects
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 from torchtitan_diloco.util.versions import V04
 
@@ -60,8 +61,8 @@ ALIGNMENT = 64
 ASSUMED_NOISE = 0.05
 """For a model that runs in only one precision: the noise, as a share of the standard deviation of the losses."""
 
-POSITIONS = 256
-CHARACTERS = 32 * POSITIONS  # enough for any tokenizer
+PROBE_POSITIONS = 256
+PROBE_CHARACTERS = 32 * PROBE_POSITIONS  # enough for any tokenizer
 
 
 class Pass(NamedTuple):
@@ -88,7 +89,7 @@ def measure(run: RunConfig) -> ModelOutputs | None:
     for seed, precision in enumerate(PRECISIONS):
         training = replace(run.training, mixed_precision_param=precision)
         try:
-            with _apart(seed) as device:
+            with _scoring_device(seed) as device:
                 base = base or shared_base(run)
                 passes.append(score(replace(run, training=training), device, base))
         except Exception as error:  # noqa: BLE001  (the user's code can raise anything)
@@ -109,8 +110,8 @@ def measure(run: RunConfig) -> ModelOutputs | None:
 
 
 @contextmanager
-def _apart(seed: int) -> Iterator[torch.device]:
-    """Yield the rank's device, and leave no trace in the random numbers, the compiler's caches or the log.
+def _scoring_device(seed: int) -> Iterator[torch.device]:
+    """Yield the rank's device for one pass of `score`, which has no side effects on training.
 
     Each pass has its own ``seed``, so that whatever the model draws at random counts as noise.
     """
@@ -118,12 +119,9 @@ def _apart(seed: int) -> Iterator[torch.device]:
     if device.type != "cpu":
         device = torch.device(device.type, int(os.environ.get("LOCAL_RANK", "0")))
         utils.device_module.set_device(device)
-    level = logging.root.manager.disable
-    logging.disable(logging.WARNING)
     try:
         with (
-            torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type),
-            torch.compiler.set_stance("force_eager"),
+            without_side_effects(device),
             warnings.catch_warnings(action="ignore"),
             torch.no_grad(),
             _without_meshes(),
@@ -133,7 +131,6 @@ def _apart(seed: int) -> Iterator[torch.device]:
                 utils.device_module.manual_seed(seed)
             yield device
     finally:
-        logging.disable(level)
         if device.type != "cpu":
             gc.collect()
             utils.device_module.empty_cache()
@@ -232,16 +229,19 @@ def probe_logits(trainer: Trainer) -> torch.Tensor:
     The text is bundled, because islands share the tokenizer but need not hold the same shards.
     """
     with gzip.open(resolve("bundled:kjv"), "rt", encoding="utf-8") as file:
-        ids = trainer.tokenizer.encode(file.read(CHARACTERS), add_bos=True, add_eos=False)
-    tokens = torch.tensor([ids[: min(POSITIONS, trainer.config.training.seq_len)]], device=trainer.device)
+        ids = trainer.tokenizer.encode(file.read(PROBE_CHARACTERS), add_bos=True, add_eos=False)
+    length = min(PROBE_POSITIONS, trainer.config.training.seq_len)
+    tokens = torch.tensor([ids[:length]], device=trainer.device)
     batch = {"input": tokens, "positions": torch.arange(tokens.shape[1], device=trainer.device)[None]}
     (model,) = trainer.model_parts
-    before = trainer.ntokens_seen, getattr(model, "_skip_lm_head", False)
+    tokens_seen = trainer.ntokens_seen
+    skips_head = getattr(model, "_skip_lm_head", False)
     model._skip_lm_head = False  # set by the chunked loss, which applies the head itself
     model.eval()
     logits = forward_batch(trainer, model, batch)
     model.train()
-    trainer.ntokens_seen, model._skip_lm_head = before
+    trainer.ntokens_seen = tokens_seen
+    model._skip_lm_head = skips_head
     replica = Replica([model], [])
     replica.forget_routing()
     replica.reshard()
@@ -272,10 +272,12 @@ def _whole_vocabulary(trainer: Trainer, logits: torch.Tensor) -> torch.Tensor:
     """Undo the sharding of tensor parallelism."""
     if isinstance(logits, DTensor):
         return logits.full_tensor()
-    dims, vocabulary = trainer.parallel_dims, trainer.model_config.vocab_size
+    dims = trainer.parallel_dims
+    vocabulary = trainer.model_config.vocab_size
     if logits.shape[-1] == vocabulary:
         return logits
-    padded = torch.nn.functional.pad(logits, (0, -(-vocabulary // dims.tp) - logits.shape[-1]))
+    shard_size = -(-vocabulary // dims.tp)
+    padded = nn.functional.pad(logits, (0, shard_size - logits.shape[-1]))
     shards = [torch.empty_like(padded) for _ in range(dims.tp)]
     dist.all_gather(shards, padded, group=dims.get_mesh("tp").get_group())
     return torch.cat(shards, -1)[..., :vocabulary]

@@ -59,9 +59,8 @@ def build_model(
         run = replace(run, parallelism=ParallelismConfig(expert_parallel_comm_backend=backend))
     if is_own:
         base = _copied(base) if base else island_base(run)
-    spec = run_model(
-        run, converts=False, base=base
-    )  # converters need specific hardware, and do not affect names
+    # Converters need specific hardware, and do not affect names.
+    spec = run_model(run, converts=False, base=base)
     config = None
     dtype = torch.float32
     if to_run:
@@ -146,15 +145,12 @@ class Scorer:
     @torch.no_grad()
     def loss(self, batches: Iterable[Sequences]) -> tuple[float, int]:
         """Return the mean cross-entropy in nats per token, and the number of tokens."""
-        total, tokens = 0.0, 0
+        total = 0.0
+        tokens = 0
         for batch in batches:
             inputs, positions, labels = (torch.from_numpy(array).to(utils.device_type) for array in batch)
-            logits = self.logits(inputs, positions)
-            total += float(
-                torch.nn.functional.cross_entropy(
-                    logits.flatten(0, 1).float(), labels.flatten(), reduction="sum"
-                )
-            )
+            logits = self.logits(inputs, positions).flatten(0, 1).float()
+            total += float(torch.nn.functional.cross_entropy(logits, labels.flatten(), reduction="sum"))
             tokens += int((labels >= 0).sum())
         return total / tokens, tokens
 

@@ -20,6 +20,7 @@ import torch
 import xxhash
 from torch import nn
 from torchtitan.components.checkpointer import DATALOADER
+from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from torchtitan.config.override import derive
 
 from torchtitan_diloco.config.defaults import SETTING, needs_parts
@@ -54,7 +55,7 @@ from torchtitan_diloco.util.versions import V04
 
 logger = logging.getLogger(__name__)
 
-REFERENCE = "docs/reference/own-code.md#optimizers-that-keep-weights"
+_OPTIMIZER_DOCS = "docs/reference/own-code.md#optimizers-that-keep-weights"
 MAX_FULL_SIZE = 2**27
 """The most elements on a rank for which two full-size stand-ins are tried. With their state, they take about 6 GB."""
 
@@ -141,8 +142,6 @@ def part_notes(run: RunConfig, config: Any) -> Iterator[Finding]:
 
 def _require_tokenized(run: RunConfig, config: Any, name: str) -> None:
     """A run that has begun keeps its corpus, because a refusal could no longer change what its model has learned."""
-    from torchtitan.components.tokenizer import HuggingFaceTokenizer
-
     remedy = "remove [[data.sources]] to train with the function's loader"
     if not issubclass(class_of(config.tokenizer), HuggingFaceTokenizer):
         raise UserError(f"data.sources: need a HuggingFaceTokenizer, and job.base has {name}; {remedy}")
@@ -173,9 +172,9 @@ def change_notes(run: RunConfig, config: Any) -> list[Finding]:
         if not (is_dataclass(theirs) and is_dataclass(ours)):
             values.append(path)
         elif isinstance(ours, type(theirs)):
-            wrapped.append(f"{path or 'the trainer'} ({_name(theirs)})")
+            wrapped.append(f"{path or 'the trainer'} ({_component_name(theirs)})")
         else:
-            message = f"job.base: {path} is {_name(ours)} instead of the function's {_name(theirs)}"
+            message = f"job.base: {path} is {_component_name(ours)} instead of the function's {_component_name(theirs)}"
             found.append(Finding(message, severity="warning" if is_own(theirs) else "note"))
     for subject, names in (
         ("the island adds its behaviour to", wrapped),
@@ -197,16 +196,16 @@ def _differences(theirs: Any, ours: Any, path: str) -> Iterator[tuple[str, Any, 
     elif isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
         for one, other in zip(theirs, ours, strict=True):
             yield from _differences(one, other, path)
-    elif _text(theirs) != _text(ours):
+    elif _stable_repr(theirs) != _stable_repr(ours):
         yield path, theirs, ours
 
 
-def _text(value: Any) -> str:
+def _stable_repr(value: Any) -> str:
     """Describe a value without addresses, since each call of the function makes its own closures."""
     return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
 
 
-def _name(config: Any) -> str:
+def _component_name(config: Any) -> str:
     return class_of(config).__name__
 
 
@@ -259,7 +258,7 @@ class FoldedData(RankData):
     def keep_parts(self, keys: Iterable[str]) -> bool:
         """Return whether the checkpoint that has these flat keys has a position for each part."""
         stored = {key for key in keys if key.startswith(f"{DATALOADER}.")}
-        wanted = {f"{DATALOADER}.{name}" for name in ("world_size", *map(_key, range(self._count)))}
+        wanted = {f"{DATALOADER}.{name}" for name in ("world_size", *map(_part_key, range(self._count)))}
         return stored == wanted
 
     def _workers(self) -> int:
@@ -271,7 +270,7 @@ class _PartState:
 
     def __init__(self, loader: Any, number: int, count: int, place: dict[str, int]) -> None:
         self._loader = loader
-        self._key = _key(number)
+        self._key = _part_key(number)
         self._count = count
         self._place = place
         self.is_restored = False
@@ -287,7 +286,7 @@ class _PartState:
             self.is_restored = True
 
 
-def _key(number: int) -> str:
+def _part_key(number: int) -> str:
     return f"dp_rank_{number}"
 
 
@@ -297,7 +296,7 @@ def ending_together(
     """Yield the batches until a rank has too few for a step. Otherwise the others would wait for that rank in the step."""
     while True:
         drawn = []
-        with suppress(DataloaderExhaustedError):
+        with suppress(DataloaderExhaustedError):  # raised below, on all ranks
             drawn = list(islice(batches, per_step))
         if on_any_rank(len(drawn) < per_step):
             raise DataloaderExhaustedError
@@ -309,7 +308,7 @@ def first_digest(batch: Any, seq_len: int) -> str:
 
     It is "" if there is no batch, or its format is unknown.
     """
-    with suppress(AttributeError, LookupError, TypeError):
+    with suppress(AttributeError, LookupError, TypeError):  # the user's batch may have any format
         inputs = batch.as_input_dict() if hasattr(batch, "as_input_dict") else batch[0]
         return xxhash.xxh3_64_hexdigest(repr(inputs["input"].flatten()[:seq_len].tolist()).encode())
     return ""
@@ -323,23 +322,23 @@ def checked_masters(trainer: Trainer, group: IslandGroup) -> MasterCopies:
     Raises:
         UserError: An optimizer would undo the method's syncs even if those copies are moved.
     """
-    if not group.any(_is_own(trainer.optimizers)):
+    if not group.any(_has_own_optimizer(trainer.optimizers)):
         return MasterCopies()
-    outcome = _run_trial(trainer, group, moves_masters=False)
+    outcome = _try_optimizer(trainer, group, moves_masters=False)
     # An optimizer that passes is left alone, although it may keep the weights for an average or a step size.
     if outcome and group.any(bool(outcome.restoring)):
-        outcome = _run_trial(trainer, group, moves_masters=True)
+        outcome = _try_optimizer(trainer, group, moves_masters=True)
     if outcome is None:
         return MasterCopies()
     parameters = list(model_parameters(trainer.model_parts))
-    own = {_class_name(trainer.optimizers, parameters[number]) for number in outcome.restoring[:1]}
+    own = {_optimizer_name(trainer.optimizers, parameters[number]) for number in outcome.restoring[:1]}
     names = sorted(set().union(*group.all_gather(own)))
     # The other methods never write the parameters without the optimizer's state.
     if names and trainer.config.semi_sync.traits.has_slots:
         raise UserError(
             f"job.base: the optimizer {names[0]} returns to earlier weights after the parameters are written, so it "
             "would undo every sync; use an optimizer that steps from the parameters or from a master copy of each, "
-            f'and not from averaged or slow weights, or set semi_sync.method = "sync" ({REFERENCE})'
+            f'and not from averaged or slow weights, or set semi_sync.method = "sync" ({_OPTIMIZER_DOCS})'
         )
     if outcome.masters and group.is_gateway:
         logger.info("note: the optimizer keeps master copies of the parameters, and each sync moves them too")
@@ -355,8 +354,8 @@ def state_renewal(trainer: Trainer) -> Callable[[], None] | None:
         return None
 
     def renew() -> None:
-        with _unnoticed(trainer.device):
-            fresh = _build(trainer, trainer.model_parts)
+        with without_side_effects(trainer.device):
+            fresh = _build_optimizers(trainer, trainer.model_parts)
         for optimizer, source in zip(trainer.optimizers.optimizers, fresh.optimizers, strict=True):
             # The two differ in their parameters if those are master copies.
             for parameter, twin in zip(_updated(optimizer), _updated(source), strict=True):
@@ -370,12 +369,12 @@ def _updated(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def _is_own(container: Any) -> bool:
+def _has_own_optimizer(container: Any) -> bool:
     kinds = [type(container), *map(type, container.optimizers)]
     return any(not each.__module__.startswith("torch.") for kind in kinds for each in own_classes(kind))
 
 
-def _run_trial(trainer: Trainer, group: IslandGroup, *, moves_masters: bool) -> Outcome | None:
+def _try_optimizer(trainer: Trainer, group: IslandGroup, *, moves_masters: bool) -> Outcome | None:
     """Try small stand-ins, and then full-size ones for an optimizer that depends on the shapes. None if both fail."""
     numel = sum(local_part(parameter).numel() for parameter in model_parameters(trainer.model_parts))
     is_large = group.any(numel > MAX_FULL_SIZE)
@@ -383,9 +382,9 @@ def _run_trial(trainer: Trainer, group: IslandGroup, *, moves_masters: bool) -> 
     for is_small in (True,) if is_large else (True, False):
         outcome = None
         try:
-            with _unnoticed(trainer.device):
+            with without_side_effects(trainer.device):
                 outcome = try_write(
-                    partial(_build, trainer),
+                    partial(_build_optimizers, trainer),
                     trainer.model_parts,
                     is_small=is_small,
                     moves_masters=moves_masters,
@@ -402,19 +401,19 @@ def _run_trial(trainer: Trainer, group: IslandGroup, *, moves_masters: bool) -> 
             "job.base: the optimizer fails on a stand-in for the model (%s), so the island cannot tell whether it "
             "keeps weights of its own, which would undo every sync (%s)",
             problem,
-            REFERENCE,
+            _OPTIMIZER_DOCS,
         )
     return None
 
 
-def _build(trainer: Trainer, model_parts: list[nn.Module]) -> Any:
+def _build_optimizers(trainer: Trainer, model_parts: list[nn.Module]) -> Any:
     arguments = {DIMS: trainer.parallel_dims} if V04 else {}
     return trainer.config.optimizer.build(model_parts=model_parts, **arguments)
 
 
 @contextmanager
-def _unnoticed(device: torch.device) -> Iterator[None]:
-    """Keep a second optimizer out of the log and of the compiler's caches, and restore the random numbers."""
+def without_side_effects(device: torch.device) -> Iterator[None]:
+    """Keep a trial of the user's code out of the log and of the compiler's caches, and restore the random numbers."""
     level = logging.root.manager.disable
     logging.disable(logging.WARNING)
     try:
@@ -427,7 +426,7 @@ def _unnoticed(device: torch.device) -> Iterator[None]:
         logging.disable(level)
 
 
-def _class_name(container: Any, parameter: torch.Tensor) -> str:
+def _optimizer_name(container: Any, parameter: torch.Tensor) -> str:
     """Name the user's class that updates a parameter. That is the container's if the optimizer is PyTorch's."""
     for optimizer in container.optimizers:
         is_updated = any(each is parameter for each in _updated(optimizer))

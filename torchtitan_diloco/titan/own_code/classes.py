@@ -199,5 +199,5 @@ def _nodes(code: Any) -> Iterator[ast.AST]:
     """Yield the syntax nodes of a function, or of a class's methods, as far as their source code is available."""
     for each in vars(code).values() if isinstance(code, type) else [code]:
         if isinstance(each, FunctionType):
-            with suppress(OSError, SyntaxError):
+            with suppress(OSError, SyntaxError):  # no source file, or a fragment that does not parse alone
                 yield from ast.walk(ast.parse(textwrap.dedent(inspect.getsource(each))))

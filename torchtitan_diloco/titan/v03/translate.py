@@ -81,7 +81,7 @@ def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], giv
         print_config=c.job.print_config,
         save_config_file=c.job.save_config_file,
     )
-    is_muon = c.optimizer.name == "Muon" != before.get("optimizer.name")
+    is_muon = c.optimizer.name == "Muon" and before.get("optimizer.name") != "Muon"
     adam = GroupedOptimizers if c.optimizer.param_groups else OptimizersContainer
     container = classes["optimizer"] or (MuonOptimizers if is_muon else adam)
     groups = _param_groups(c, base, before)

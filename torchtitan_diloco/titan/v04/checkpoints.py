@@ -83,12 +83,11 @@ class StoredFormat:
         of_optimizer = key.startswith(("state.", "param_groups."))
         name = key.partition(".")[2].rpartition(".")[0] if of_optimizer else key
         shape = getattr(value, "shape", None)
-        return {
-            key.replace(name, tensor.name): tensor
-            if tensor.stacked is not None and shape == tensor.source.shape
-            else None
-            for tensor in self._tensors.get(name, ())
-        } or {key: None}
+        entries = {}
+        for tensor in self._tensors.get(name, ()):
+            is_part = tensor.stacked is not None and shape == tensor.source.shape
+            entries[key.replace(name, tensor.name)] = tensor if is_part else None
+        return entries or {key: None}
 
 
 def _whole(tensor: torch.Tensor) -> torch.Tensor:
@@ -108,7 +107,8 @@ class StoredState(Stateful):
     """Presents the model or the optimizers to DCP in the stored format."""
 
     def __init__(self, native: Any, form: StoredFormat) -> None:
-        self.native, self._format = native, form
+        self.native = native
+        self._format = form
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.native, name)

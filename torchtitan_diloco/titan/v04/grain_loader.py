@@ -132,9 +132,12 @@ def build_loader(
         numbers = grain.MapDataset.source(part.with_format("numpy")[:]["row"])
         return replace(dataset, source=OpenSource(numbers.map(lambda row: source[int(row)])))
 
-    rank, ranks = reader.rank, reader.ranks
+    rank = reader.rank
+    ranks = reader.ranks
     if datasets_of(config):
-        config, rank, ranks = map_datasets(config, restrict), 0, 1
+        config = map_datasets(config, restrict)
+        rank = 0
+        ranks = 1
     loader = config.build(
         dp_world_size=ranks,
         dp_rank=rank,
@@ -151,7 +154,9 @@ class GrainState:
     num_workers = 0
 
     def __init__(self, loader: Any, reader: Reader) -> None:
-        self._loader, self._key, self.dp_world_size = loader, f"dp_rank_{reader.rank}", reader.ranks
+        self._loader = loader
+        self._key = f"dp_rank_{reader.rank}"
+        self.dp_world_size = reader.ranks
 
     def state_dict(self) -> dict[str, Any]:
         return {

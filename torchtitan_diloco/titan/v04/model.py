@@ -102,9 +102,11 @@ def restore_flavor(spec: ModelSpec) -> None:
     if spec.name not in TEXT_MODELS:
         return
     for moe in configs_in(spec, MoE):
-        moe.load_balance_coeff, moe.router.aux_loss = 1e-3, None
+        moe.load_balance_coeff = 1e-3
+        moe.router.aux_loss = None
         if spec.name == "deepseek_v3" and spec.flavor in ("debugmodel", "16B"):
-            moe.router.score_func, moe.router.route_norm = Softmax.Config(), False
+            moe.router.score_func = Softmax.Config()
+            moe.router.route_norm = False
     if spec.name == "deepseek_v3":
         for norm in configs_in(spec, RMSNorm):
             norm.eps = 1e-5
@@ -149,7 +151,8 @@ def converters(config: RunConfig) -> list[Any]:
 
 def apply_settings(model: Any, config: RunConfig, microbatch_tokens: int) -> None:
     """Set the context length, compilation, routing and communication of ``model``. Raises UserError."""
-    p, compiled = config.parallelism, config.compile.components if config.compile.enable else []
+    p = config.parallelism
+    compiled = config.compile.components if config.compile.enable else []
     if config.training.seq_len > model.max_context_length:
         raise UserError(
             f"training.seq_len: exceeds the model's context length; set it to at most {model.max_context_length}"

@@ -50,7 +50,8 @@ def in_sequences(arguments: dict[str, Any]) -> dict[str, Any]:
     others = {
         name: value for name, value in arguments.items() if name not in ("vision_processor", "dp_ranks")
     }
-    length, tokens = others.pop("max_context_length"), others.pop("num_tokens_per_microbatch")
+    length = others.pop("max_context_length")
+    tokens = others.pop("num_tokens_per_microbatch")
     return others | {"seq_len": length, "local_batch_size": tokens // length}
 
 
@@ -58,7 +59,8 @@ def as_microbatch(batch: Any, mtp_layers: int = 0) -> Any:
     """Concatenate the sequences of a batch. Each starts at position 0, so attention does not cross them."""
     if isinstance(batch, TrainingMicrobatch):
         return batch
-    inputs, labels = {name: tensor.flatten() for name, tensor in batch[0].items()}, batch[1].flatten()
+    inputs = {name: tensor.flatten() for name, tensor in batch[0].items()}
+    labels = batch[1].flatten()
     padding = inputs.setdefault("padding_mask", torch.zeros_like(labels, dtype=torch.bool))
     targets, routed = get_mtp_token_counts(
         target_mask=labels != IGNORE_INDEX,
@@ -99,7 +101,8 @@ class Validator(validator.Validator):
         self.parallel_dims = dims = self.parallelism_context
         microbatches = self.parallelism.num_pp_microbatches if dims.pp_enabled else 1
         self.local_batch_size = microbatches * self.num_tokens_per_microbatch // self.seq_len
-        self._source, self.dl_config = self.dl_config, SimpleNamespace(build=self._read)
+        self._source = self.dl_config
+        self.dl_config = SimpleNamespace(build=self._read)
 
     def should_validate(self, step: int) -> bool:
         return self.config.enable and super().should_validate(step)
@@ -260,7 +263,8 @@ class Trainer(trainer.Trainer):
         try:
             super().train_step(data_iterator)
         finally:
-            self.step, self._in_progress = step, None
+            self.step = step
+            self._in_progress = None
 
     def train(self) -> None:
         """Train, advancing ``step`` before any override of `train_step` runs."""
