@@ -25,8 +25,6 @@ else:
 
 logger = logging.getLogger(__name__)
 
-DocSDPA = kernels.DocSDPA
-
 _BFLOAT16_ONLY = ("gpt_oss", "muse_spark")
 """Models with casts to bfloat16, whose results torch refuses to combine with float32 on a CPU."""
 
@@ -50,7 +48,7 @@ def adapt_config(config: Trainer.Config, user_set: Collection[str] = ()) -> bool
     """Change ``config``, in place, so that TorchTitan's trainer runs it on the CPU. Calling it again, with
     the same ``user_set``, changes nothing.
 
-    Attention becomes :class:`DocSDPA`; initial weights become independent of the sharding; CUDA graphs, CPU offload
+    Attention becomes ``kernels.DocSDPA``; initial weights become independent of the sharding; CUDA graphs, CPU offload
     and pinned memory go off; mixed precision becomes float32, unless ``user_set`` holds
     "training.mixed_precision_param": then bfloat16 stays, with a warning.
 
