@@ -1,9 +1,4 @@
-"""Hand ``[[optimizer.param_groups]]`` to TorchTitan's optimizer container.
-
-TorchTitan searches its patterns in names that depend on its version and on wrappers such as activation checkpointing, and
-fails if a pipeline stage has no match. So the user's patterns are searched in the canonical names, and TorchTitan gets the
-parameters that they select on each stage.
-"""
+"""Extend TorchTitan's optimizer containers with the file's parameter groups and a schedule that follows run progress."""
 
 import logging
 import re
@@ -27,11 +22,14 @@ from torchtitan_diloco.util.versions import V04
 
 logger = logging.getLogger(__name__)
 
-# JOINED optimizers
-
 
 class GroupedOptimizers(OptimizersContainer):
-    """Splits TorchTitan's single parameter group. The unmatched parameters come first, since their rate is logged."""
+    """Splits TorchTitan's single parameter group by ``[[optimizer.param_groups]]``.
+
+    TorchTitan searches its patterns in names that depend on its version and on wrappers such as activation checkpointing,
+    and fails if a pipeline stage has no match. So the user's patterns are searched in the canonical names, and TorchTitan
+    gets the parameters that they select on each stage. The unmatched parameters come first, since their rate is logged.
+    """
 
     @dataclass(kw_only=True, slots=True)
     class Config(OptimizersContainer.Config):
@@ -124,10 +122,6 @@ def container_options(config: RunConfig, container: type, groups: int) -> dict[s
     return {"settings": config.optimizer}
 
 
-# JOINED lr_schedule
-# The learning rate as a function of run progress.
-
-
 def require_lambda_schedule(schedulers: LRSchedulersContainer) -> None:
     """Raise UserError unless the rate is a function of the step, which an island needs to skip or go back."""
     if not all(isinstance(each, LambdaLR) for each in getattr(schedulers, "schedulers", [None])):
@@ -175,7 +169,8 @@ class ScheduleScale:
     """A factor on the whole schedule, for ``amend --lr-scale``. The logged learning rate includes it."""
 
     def __init__(self, schedulers: LRSchedulersContainer) -> None:
-        self._schedulers, self._factor = schedulers, 1.0
+        self._schedulers = schedulers
+        self._factor = 1.0
         for scheduler in schedulers.schedulers:
             # The state_dict of a scheduler has the attributes of each callable, and a partial has none.
             scheduler.lr_lambdas = [partial(self._scaled, scale) for scale in scheduler.lr_lambdas]

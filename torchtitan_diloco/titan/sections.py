@@ -1,4 +1,4 @@
-"""Fill TorchTitan's config dataclasses from TOML sections."""
+"""Fill TorchTitan's config dataclasses from TOML sections, and report the values that they reject as user errors."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.run import CheckpointConfig, OptimizerConfi
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, class_of, extended, is_own, stock_base
 
-# JOINED sections
+_OUR_SECTIONS = {"profiler": "profiling", "validator": "validation", "checkpointer": "checkpoint"}
 
 
 def config_class(component: type) -> Any:
@@ -123,18 +123,13 @@ def require_dataset(section: str, name: str, registered: Collection[str]) -> Non
         )
 
 
-# JOINED errors
-# Convert TorchTitan's configuration errors into user errors.
-
-
 @contextmanager
 def refused_by_torchtitan(section: str = "") -> Iterator[None]:
     """Re-raise validation errors of TorchTitan's dataclasses as `UserError`, keeping their message."""
-    ours = {"profiler": "profiling", "validator": "validation", "checkpointer": "checkpoint"}.get(
-        section, section
-    )
+    ours = _OUR_SECTIONS.get(section, section)
     try:
         yield
-    except (ValueError, AssertionError, ImportError, NotImplementedError) as e:
-        text = f"[{ours}]: {e}" if ours and "." not in ours else f"{ours}: {e}" if ours else str(e)
-        raise UserError(f"{text} (refused by TorchTitan)") from e
+    except (ValueError, AssertionError, ImportError, NotImplementedError) as error:
+        subject = ours if "." in ours else f"[{ours}]"
+        text = f"{subject}: {error}" if ours else str(error)
+        raise UserError(f"{text} (refused by TorchTitan)") from error

@@ -1,4 +1,4 @@
-"""Compute a model's loss, or sample from it, in a single process, without a trainer or a process group."""
+"""Build a run's model in a single process, without a trainer or a process group, and compute its loss or sample from it."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy, deepcopy
@@ -21,8 +21,10 @@ from torchtitan_diloco.titan.translate import trainer_config
 from torchtitan_diloco.util.units import first_names
 from torchtitan_diloco.util.versions import V04
 
-# JOINED build
-# Build the model that a run trains, for the commands that have no trainer.
+if V04:
+    from torchtitan_diloco.titan.v04.differences import attention_metadata
+else:
+    from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 
 _DEGREES = ("tensor", "context", "pipeline", "expert")
 
@@ -57,9 +59,8 @@ def build_model(
         run = replace(run, parallelism=ParallelismConfig(expert_parallel_comm_backend=backend))
     if is_own:
         base = _copied(base) if base else island_base(run)
-    spec = run_model(
-        run, converts=False, base=base
-    )  # converters need specific hardware, and do not affect names
+    # Converters need specific hardware, and do not affect names.
+    spec = run_model(run, converts=False, base=base)
     config = None
     dtype = torch.float32
     if to_run:
@@ -119,14 +120,6 @@ def _override(config: Any, name: str) -> None:
         ) from error
 
 
-# JOINED scoring
-
-if V04:
-    from torchtitan_diloco.titan.v04.differences import attention_metadata
-else:
-    from torchtitan.models.common.attention import FlexAttention, VarlenAttention
-
-
 class Scorer:
     """A run's model, unsharded on one device, in the precision of the forward pass there."""
 
@@ -152,15 +145,12 @@ class Scorer:
     @torch.no_grad()
     def loss(self, batches: Iterable[Sequences]) -> tuple[float, int]:
         """Return the mean cross-entropy in nats per token, and the number of tokens."""
-        total, tokens = 0.0, 0
+        total = 0.0
+        tokens = 0
         for batch in batches:
             inputs, positions, labels = (torch.from_numpy(array).to(utils.device_type) for array in batch)
-            logits = self.logits(inputs, positions)
-            total += float(
-                torch.nn.functional.cross_entropy(
-                    logits.flatten(0, 1).float(), labels.flatten(), reduction="sum"
-                )
-            )
+            logits = self.logits(inputs, positions).flatten(0, 1).float()
+            total += float(torch.nn.functional.cross_entropy(logits, labels.flatten(), reduction="sum"))
             tokens += int((labels >= 0).sum())
         return total / tokens, tokens
 

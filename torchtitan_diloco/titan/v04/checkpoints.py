@@ -17,14 +17,14 @@ from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout
 from torchtitan_diloco.store.dcp_metadata import has_stacked_projections
 from torchtitan_diloco.titan.checkpoint.fused_weights import qkv_modules
 
-# JOINED stored_state
-# Convert the model's and the optimizer's state dicts to and from the keys that TorchTitan 0.3 saves.
-
 State = dict[str, Any]
 
 
 class StoredFormat:
-    """The conversion for one model. Its methods are collective if the tensors are sharded."""
+    """Converts the state dicts of one model and its optimizers to and from the keys that TorchTitan 0.3 saves.
+
+    Its methods are collective if the tensors are sharded.
+    """
 
     def __init__(self, model_parts: Sequence[nn.Module]) -> None:
         self._tensors: dict[str, list[CanonicalTensor]] = defaultdict(list)
@@ -83,28 +83,11 @@ class StoredFormat:
         of_optimizer = key.startswith(("state.", "param_groups."))
         name = key.partition(".")[2].rpartition(".")[0] if of_optimizer else key
         shape = getattr(value, "shape", None)
-        return {
-            key.replace(name, tensor.name): tensor
-            if tensor.stacked is not None and shape == tensor.source.shape
-            else None
-            for tensor in self._tensors.get(name, ())
-        } or {key: None}
-
-
-class StoredState(Stateful):
-    """Presents the model or the optimizers to DCP in the stored format."""
-
-    def __init__(self, native: Any, form: StoredFormat) -> None:
-        self.native, self._format = native, form
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.native, name)
-
-    def state_dict(self) -> State:
-        return self._format.store(self.native.state_dict())
-
-    def load_state_dict(self, state_dict: State) -> None:
-        self.native.load_state_dict(self._format.restore(state_dict, self.native.state_dict()))
+        entries = {}
+        for tensor in self._tensors.get(name, ()):
+            is_part = tensor.stacked is not None and shape == tensor.source.shape
+            entries[key.replace(name, tensor.name)] = tensor if is_part else None
+        return entries or {key: None}
 
 
 def _whole(tensor: torch.Tensor) -> torch.Tensor:
@@ -120,7 +103,21 @@ def _sharded(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-# JOINED checkpoints
+class StoredState(Stateful):
+    """Presents the model or the optimizers to DCP in the stored format."""
+
+    def __init__(self, native: Any, form: StoredFormat) -> None:
+        self.native = native
+        self._format = form
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.native, name)
+
+    def state_dict(self) -> State:
+        return self._format.store(self.native.state_dict())
+
+    def load_state_dict(self, state_dict: State) -> None:
+        self.native.load_state_dict(self._format.restore(state_dict, self.native.state_dict()))
 
 
 class CheckpointManager(checkpointer.CheckpointManager):

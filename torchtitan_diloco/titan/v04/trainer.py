@@ -1,4 +1,7 @@
-"""TorchTitan 0.4's trainer with the attributes and hooks of 0.3's."""
+"""TorchTitan 0.4's trainer, with its loader, validator and metrics, behind the attributes and hooks of 0.3's.
+
+Our loaders yield batches of sequences, whereas 0.4 trains on flat microbatches. `as_microbatch` and `as_batch` convert them.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -27,9 +30,6 @@ from torchtitan_diloco.titan.v04.grain_loader import NoDocuments, build_loader
 from torchtitan_diloco.titan.v04.model import ModelSpec
 from torchtitan_diloco.util.versions import needs_03
 
-# JOINED batches
-# Convert between our batches of sequences and TorchTitan 0.4's flat microbatches.
-
 
 class BaseDataLoader(loader.BaseDataLoader):
     """A loader that is built with ``seq_len`` and ``local_batch_size``, and yields batches of sequences."""
@@ -50,7 +50,8 @@ def in_sequences(arguments: dict[str, Any]) -> dict[str, Any]:
     others = {
         name: value for name, value in arguments.items() if name not in ("vision_processor", "dp_ranks")
     }
-    length, tokens = others.pop("max_context_length"), others.pop("num_tokens_per_microbatch")
+    length = others.pop("max_context_length")
+    tokens = others.pop("num_tokens_per_microbatch")
     return others | {"seq_len": length, "local_batch_size": tokens // length}
 
 
@@ -58,7 +59,8 @@ def as_microbatch(batch: Any, mtp_layers: int = 0) -> Any:
     """Concatenate the sequences of a batch. Each starts at position 0, so attention does not cross them."""
     if isinstance(batch, TrainingMicrobatch):
         return batch
-    inputs, labels = {name: tensor.flatten() for name, tensor in batch[0].items()}, batch[1].flatten()
+    inputs = {name: tensor.flatten() for name, tensor in batch[0].items()}
+    labels = batch[1].flatten()
     padding = inputs.setdefault("padding_mask", torch.zeros_like(labels, dtype=torch.bool))
     targets, routed = get_mtp_token_counts(
         target_mask=labels != IGNORE_INDEX,
@@ -82,12 +84,8 @@ def as_batch(microbatch: Any, seq_len: int) -> Batch:
     return inputs, inputs.pop("labels")
 
 
-# JOINED validator
-# TorchTitan 0.4's validator with the interface of 0.3's.
-
-
 class Validator(validator.Validator):
-    """Can be disabled, and reads batches of sequences from ``dl_config``."""
+    """Has the interface of 0.3's validator: it can be disabled, and reads batches of sequences from ``dl_config``."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(validator.Validator.Config):
@@ -103,7 +101,8 @@ class Validator(validator.Validator):
         self.parallel_dims = dims = self.parallelism_context
         microbatches = self.parallelism.num_pp_microbatches if dims.pp_enabled else 1
         self.local_batch_size = microbatches * self.num_tokens_per_microbatch // self.seq_len
-        self._source, self.dl_config = self.dl_config, SimpleNamespace(build=self._read)
+        self._source = self.dl_config
+        self.dl_config = SimpleNamespace(build=self._read)
 
     def should_validate(self, step: int) -> bool:
         return self.config.enable and super().should_validate(step)
@@ -139,7 +138,32 @@ class Validator(validator.Validator):
                 yield as_batch(microbatch, self.seq_len)
 
 
-# JOINED trainer
+class MetricsProcessor(Metrics):
+    """TorchTitan's metrics, for a step counter that can jump.
+
+    It starts a new window after each log, and stops training at a non-finite loss as 0.3 does (see `optim.Optim`).
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Metrics.Config):
+        """TorchTitan's own fields."""
+
+    step_last_log: int | None
+
+    @property
+    def parallel_dims(self) -> Any:
+        return self.parallelism_context
+
+    def log(self, step: int, global_avg_loss: float, *arguments: Any, **named: Any) -> None:
+        if not math.isfinite(global_avg_loss):
+            raise RuntimeError(f"Loss is not finite ({global_avg_loss}) at step {step}")
+        self.step_last_log = min(self.step_last_log or 0, step - 1)  # a heal may repeat a step
+        super().log(step, global_avg_loss, *arguments, **named)
+        self.reset()
+
+    def log_validation(self, *arguments: Any, **named: Any) -> None:
+        super().log_validation(*arguments, **named)
+        self.reset()
 
 
 @dataclass(kw_only=True, slots=True)
@@ -239,7 +263,8 @@ class Trainer(trainer.Trainer):
         try:
             super().train_step(data_iterator)
         finally:
-            self.step, self._in_progress = step, None
+            self.step = step
+            self._in_progress = None
 
     def train(self) -> None:
         """Train, advancing ``step`` before any override of `train_step` runs."""
@@ -254,32 +279,3 @@ class Trainer(trainer.Trainer):
             super().train()
         finally:
             self.__dict__["train_step"] = train_step
-
-
-# JOINED metrics
-# TorchTitan 0.4's metrics, for a step counter that can jump.
-
-
-class MetricsProcessor(Metrics):
-    """Starts a new window after each log, and stops training at a non-finite loss as 0.3 does (see `optim.Optim`)."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(Metrics.Config):
-        """TorchTitan's own fields."""
-
-    step_last_log: int | None
-
-    @property
-    def parallel_dims(self) -> Any:
-        return self.parallelism_context
-
-    def log(self, step: int, global_avg_loss: float, *arguments: Any, **named: Any) -> None:
-        if not math.isfinite(global_avg_loss):
-            raise RuntimeError(f"Loss is not finite ({global_avg_loss}) at step {step}")
-        self.step_last_log = min(self.step_last_log or 0, step - 1)  # a heal may repeat a step
-        super().log(step, global_avg_loss, *arguments, **named)
-        self.reset()
-
-    def log_validation(self, *arguments: Any, **named: Any) -> None:
-        super().log_validation(*arguments, **named)
-        self.reset()
