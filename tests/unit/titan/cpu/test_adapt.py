@@ -17,6 +17,7 @@ from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.v03.cpu import DocSDPA
 
 MODELS = {
     "llama3": lambda: llama3.model_registry("debugmodel"),
@@ -45,7 +46,7 @@ def test_every_inner_attention_becomes_document_sdpa(model):
     assert before
     assert cpu.adapt_config(config, user_set={"training.mixed_precision_param"}) is True
     after = [(fqn, type(inner)) for fqn, inner, *_ in config.model_spec.traverse(both)]
-    assert after == [(fqn, cpu.DocSDPA.Config) for fqn in before]
+    assert after == [(fqn, DocSDPA.Config) for fqn in before]
 
 
 def test_gpt_oss_in_float32_is_refused_because_its_experts_compute_in_bfloat16():
