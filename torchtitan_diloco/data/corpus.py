@@ -1,4 +1,8 @@
-"""Random access to a prepared corpus through memory maps: nothing is copied but the rows asked for."""
+"""Random access to corpora through read-only memory maps: only the pages in use are read, and only the rows are copied.
+
+Arrow's memory maps ask the kernel to read ahead every buffer that they return. Python's ``mmap`` keeps a file descriptor
+per map, and a terabyte corpus has about as many files as the usual descriptor limit. Hence the direct calls to libc.
+"""
 
 import ctypes
 import mmap
@@ -8,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -16,12 +20,6 @@ import pyarrow as pa
 
 from torchtitan_diloco.data.manifest import Manifest, load_manifest
 from torchtitan_diloco.errors import Absent, UserError, os_reason
-
-# JOINED mapping
-# Read-only memory maps for random access, which read only the pages in use.
-#
-# Arrow's memory maps ask the kernel to read ahead every buffer that they return. Python's ``mmap`` keeps a file descriptor
-# per map, and a terabyte corpus has about as many files as the usual descriptor limit. Hence the direct calls to libc.
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _REGION = (ctypes.c_void_p, ctypes.c_size_t)
@@ -33,6 +31,48 @@ _MAP_FAILED = ctypes.c_void_p(-1).value
 
 MAPPED_FILES = 1 << 14
 """Files of all corpora that a process keeps mapped. Each takes up to two of the 65,530 maps that Linux allows by default."""
+
+_Scalar = TypeVar("_Scalar", bound=np.generic)
+
+
+class Sequences(NamedTuple):
+    """B sequences of length L as the model takes them, all int64 of shape [B, L]."""
+
+    inputs: npt.NDArray[np.int64]
+    positions: npt.NDArray[np.int64]
+    """From 0 at the start of each document and of each sequence."""
+    labels: npt.NDArray[np.int64]
+
+
+class Samples(Protocol):
+    """Any corpus: numbered sequences of equal length. ``digest`` is equal on two machines exactly when they are."""
+
+    @property
+    def digest(self) -> str: ...
+
+    @property
+    def vocab_size(self) -> int: ...
+
+    def __len__(self) -> int: ...
+
+    def read(self, ids: npt.NDArray[np.int64]) -> Sequences: ...
+
+
+def check_ids(ids: npt.NDArray[np.int64], count: int) -> None:
+    """Raise IndexError unless all ids are those of ``count`` sequences."""
+    if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < count:
+        raise IndexError(f"sequence ids must be in [0, {count})")
+
+
+def read_mixed(
+    parts: Sequence[Samples], part: npt.NDArray[np.int64], ids: npt.NDArray[np.int64]
+) -> Sequences:
+    """Read a batch whose row i is sequence ``ids[i]`` of ``parts[part[i]]``."""
+    groups = [parts[index].read(ids[part == index]) for index in np.unique(part)]
+    if len(groups) == 1:
+        return groups[0]
+    rows = np.argsort(np.argsort(part, kind="stable"))  # undoes the grouping
+    return Sequences(*(np.concatenate(arrays)[rows] for arrays in zip(*groups, strict=True)))
 
 
 def map_file(path: Path) -> npt.NDArray[np.uint8]:
@@ -79,36 +119,18 @@ def reading(path: Path, setting: str) -> Iterator[None]:
         raise UserError(f"{setting}: cannot read {error.filename or path}: {os_reason(error)}") from error
 
 
-def prefetch(view: npt.NDArray[Any]) -> None:
+def prefetch(view: npt.NDArray[np.generic]) -> None:
     """Start reading a contiguous view of a map in one request, instead of one page fault at a time."""
     address = view.ctypes.data
     padding = address % mmap.PAGESIZE
     _libc.madvise(address - padding, view.nbytes + padding, mmap.MADV_WILLNEED)
 
 
-def copied(view: npt.NDArray[Any]) -> npt.NDArray[Any]:
+def copied(view: npt.NDArray[_Scalar]) -> npt.NDArray[_Scalar]:
     """Copy a contiguous view of a map. NumPy would keep the interpreter lock while a small view waits for the disk."""
     values = np.empty_like(view)
     ctypes.memmove(values.ctypes.data, view.ctypes.data, view.nbytes)
     return values
-
-
-# JOINED corpus
-
-
-class Sequences(NamedTuple):
-    """B sequences of length L as the model takes them, all int64 of shape [B, L]."""
-
-    inputs: npt.NDArray[np.int64]
-    positions: npt.NDArray[np.int64]
-    """From 0 at the start of each document and of each sequence."""
-    labels: npt.NDArray[np.int64]
-
-
-def check_ids(ids: npt.NDArray[np.int64], count: int) -> None:
-    """Raise IndexError unless all ids are those of ``count`` sequences."""
-    if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < count:
-        raise IndexError(f"sequence ids must be in [0, {count})")
 
 
 class _Batch(NamedTuple):
@@ -241,32 +263,3 @@ def first_tokens(path: Path, manifest: Manifest) -> list[int]:
     except (OSError, StopIteration, pa.ArrowException):
         return []
     return list(batch.column(0)[0].as_py())
-
-
-# JOINED joined
-# The interface that all corpora have, and a batch from several of them.
-
-
-class Samples(Protocol):
-    """Numbered sequences of equal length. ``digest`` is equal on two machines exactly when the sequences are."""
-
-    @property
-    def digest(self) -> str: ...
-
-    @property
-    def vocab_size(self) -> int: ...
-
-    def __len__(self) -> int: ...
-
-    def read(self, ids: npt.NDArray[np.int64]) -> Sequences: ...
-
-
-def read_mixed(
-    parts: Sequence[Samples], part: npt.NDArray[np.int64], ids: npt.NDArray[np.int64]
-) -> Sequences:
-    """Read a batch whose row i is sequence ``ids[i]`` of ``parts[part[i]]``."""
-    groups = [parts[index].read(ids[part == index]) for index in np.unique(part)]
-    if len(groups) == 1:
-        return groups[0]
-    rows = np.argsort(np.argsort(part, kind="stable"))  # undoes the grouping
-    return Sequences(*(np.concatenate(arrays)[rows] for arrays in zip(*groups, strict=True)))

@@ -14,62 +14,13 @@ from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.errors import Finding, UserError, os_reason
 from torchtitan_diloco.util.schema import Natural
 
-# JOINED missing_corpus
-# Suggest a `data prepare` command for a path that holds no prepared corpus.
-
-_SHARD = re.compile(r"data-\d{5}\.arrow")
-# Files written by Hugging Face's Dataset.save_to_disk and DatasetDict.save_to_disk.
-_DATASET, _DATASET_DICT = "state.json", "dataset_dict.json"
-
-
-def remedy(path: str | Path, *, tokenizer: str | Path = "TOKENIZER", seq_len: int | str = "N") -> str:
-    """Return a remedy clause, with a command if possible. The command leaves any input at `path` in place."""
-    there = Path(path)
-    words = ["--tokenizer", str(tokenizer), "--seq-len", str(seq_len)]
-    if holds_corpus_files(there):
-        again = ["data", "prepare", "--input", "FILE", *words, "--output", str(path)]
-        return (
-            "the folder holds a corpus without its manifest.json; copy that back (`torchtitan-diloco data verify "
-            f"{shlex.quote(str(path))}` checks the rest), or remove the folder and run "
-            f"`torchtitan-diloco {shlex.join(again)}`"
-        )
-    source, output, then = "FILE", str(path), ""
-    if (split := _dataset(there)) is not None:
-        what, source = "it is a folder of Hugging Face datasets", str(split)
-    elif there.is_file():
-        what, source = "it is a file", str(there)
-    elif there.is_dir() and any(there.iterdir()):
-        what, output = "the folder holds something else", "FOLDER"
-    else:
-        what = "nothing is there"
-    if source != "FILE":
-        output = str(there.with_name(f"{there.name}-prepared"))
-    if output != str(path):
-        then = f", and give {output}"
-    words = ["--input", source, *words, "--output", output]
-    return f"{what}; run `torchtitan-diloco data prepare {shlex.join(words)}`{then}"
-
-
-def holds_corpus_files(folder: Path) -> bool:
-    """Return whether `data prepare` wrote the files. Names written by `datasets` include the file count."""
-    return any(_SHARD.fullmatch(file.name) for file in folder.glob("data-*.arrow"))
-
-
-def _dataset(folder: Path) -> Path | None:
-    """Return the Hugging Face dataset folder or its first split, or None for any other folder."""
-    if (folder / _DATASET).is_file():
-        return folder
-    try:
-        splits = json.loads((folder / _DATASET_DICT).read_text())["splits"]
-        return folder / str(splits[0])
-    except (OSError, ValueError, KeyError, TypeError, IndexError, RecursionError):
-        return None
-
-
-# JOINED manifest
-
 FORMAT_VERSION = 1
 FILE_NAME = "manifest.json"
+
+_DATA_FILE = re.compile(r"data-\d{5}\.arrow")
+# Files written by Hugging Face's Dataset.save_to_disk and DatasetDict.save_to_disk.
+_DATASET = "state.json"
+_DATASET_DICT = "dataset_dict.json"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -208,10 +159,10 @@ def load_manifest(path: str | Path, *, setting: str = "data.sources.path") -> Ma
                 )
             )
         return found
-    except OSError as error:
-        if not isinstance(error, (FileNotFoundError, NotADirectoryError)):
-            raise UserError(f"{setting}: cannot read {file}: {os_reason(error)}") from error
+    except (FileNotFoundError, NotADirectoryError) as error:
         raise UserError(f"{setting}: no prepared corpus at {path}: {remedy(path)}") from error
+    except OSError as error:
+        raise UserError(f"{setting}: cannot read {file}: {os_reason(error)}") from error
     except (ValueError, RecursionError) as error:
         raise UserError(
             Finding(f"{setting}: {file} is damaged ({error})", f"remove {path} and prepare it again")
@@ -221,7 +172,7 @@ def load_manifest(path: str | Path, *, setting: str = "data.sources.path") -> Ma
 def verify(
     path: str | Path, *, setting: str = "data.sources.path", progress: FileProgress | None = None
 ) -> Manifest:
-    """Reads every byte of the corpus and compares sizes and hashes with the manifest. ``progress`` lets it resume.
+    """Read every byte of the corpus and compare sizes and hashes with the manifest. ``progress`` lets it resume.
 
     Raises UserError with one line per missing or changed file.
     """
@@ -272,3 +223,50 @@ def _raise_damage(problems: list[str], path: str | Path, setting: str) -> None:
                 message, "copy these files from another site, or remove it and prepare it again", key=setting
             )
         )
+
+
+def remedy(path: str | Path, *, tokenizer: str | Path = "TOKENIZER", seq_len: int | str = "N") -> str:
+    """Say what to do if ``path`` holds no prepared corpus. The suggested command leaves any input there in place."""
+    there = Path(path)
+    words = ["--tokenizer", str(tokenizer), "--seq-len", str(seq_len)]
+    if holds_corpus_files(there):
+        again = ["data", "prepare", "--input", "FILE", *words, "--output", str(path)]
+        return (
+            "the folder holds a corpus without its manifest.json; copy that back (`torchtitan-diloco data verify "
+            f"{shlex.quote(str(path))}` checks the rest), or remove the folder and run "
+            f"`torchtitan-diloco {shlex.join(again)}`"
+        )
+    source = "FILE"
+    output = str(path)
+    if (split := _dataset(there)) is not None:
+        what = "it is a folder of Hugging Face datasets"
+        source = str(split)
+    elif there.is_file():
+        what = "it is a file"
+        source = str(there)
+    elif there.is_dir() and any(there.iterdir()):
+        what = "the folder holds something else"
+        output = "FOLDER"
+    else:
+        what = "nothing is there"
+    if source != "FILE":
+        output = str(there.with_name(f"{there.name}-prepared"))
+    then = f", and give {output}" if output != str(path) else ""
+    words = ["--input", source, *words, "--output", output]
+    return f"{what}; run `torchtitan-diloco data prepare {shlex.join(words)}`{then}"
+
+
+def holds_corpus_files(folder: Path) -> bool:
+    """Return whether `data prepare` wrote the files. Names written by `datasets` include the file count."""
+    return any(_DATA_FILE.fullmatch(file.name) for file in folder.glob("data-*.arrow"))
+
+
+def _dataset(folder: Path) -> Path | None:
+    """Return the Hugging Face dataset folder or its first split, or None for any other folder."""
+    if (folder / _DATASET).is_file():
+        return folder
+    try:
+        splits = json.loads((folder / _DATASET_DICT).read_text())["splits"]
+        return folder / str(splits[0])
+    except (OSError, ValueError, KeyError, TypeError, IndexError, RecursionError):
+        return None

@@ -26,49 +26,14 @@ from torchtitan_diloco.util.files import cache_folder, exclusive, write_whole
 
 logger = logging.getLogger(__name__)
 
-# JOINED layout
-# The file that says where the record batches of a prepared corpus are. Ranks map it, and read only the rows they use.
-#
-# It holds a key of 32 bytes, then ``Corpus.first_rows`` [N + 1] and ``Corpus.layout`` [N, 5] as little-endian int64.
-
-_LAYOUT_FORMAT = 1
-_KEY_BYTES = 32
-_BATCH_BYTES = 6 * 8
-
-
-def layout_pieces(corpus: Corpus) -> list[bytes | memoryview]:
-    """Return the contents of the file."""
-    arrays = [np.ascontiguousarray(array, "<i8").data for array in (corpus.first_rows, corpus.layout)]
-    return [_key(corpus.manifest, len(corpus.layout)), *arrays]
-
-
-def map_layout(path: Path, manifest: Manifest) -> dict[str, Any] | None:
-    """Return the arguments for `Corpus`; None if the file is missing, incomplete or that of another corpus."""
-    try:
-        data = map_file(path)
-    except OSError:
-        return None
-    batches, rest = divmod(len(data) - _KEY_BYTES - 8, _BATCH_BYTES)
-    if rest or data[:_KEY_BYTES].tobytes() != _key(manifest, batches):
-        return None
-    first_rows, layout = np.split(data[_KEY_BYTES:].view("<i8"), [batches + 1])
-    if first_rows[-1] != manifest.counts.sequences:
-        return None
-    return {"first_rows": first_rows, "layout": layout}
-
-
-def _key(manifest: Manifest, batches: int) -> bytes:
-    """The layout follows from the bytes of the files, so it stays valid when one is touched or copied again."""
-    hashes = " ".join(record.sha256 for record in manifest.files)
-    return hashlib.sha256(f"{_LAYOUT_FORMAT} {batches} {hashes}".encode()).digest()
-
-
-# JOINED stamp
-
-_FORMAT = 1
+_STAMP_FORMAT = 1
 _NAMED = 5  # files in one message
 _SETTING = "data.sources.path"
 SHARED_FOLDER = ".torchtitan_diloco"
+
+_LAYOUT_FORMAT = 1
+_LAYOUT_KEY_BYTES = 32
+_LAYOUT_BATCH_BYTES = 6 * 8
 
 
 class Stamp:
@@ -90,8 +55,11 @@ class Stamp:
 
     def _key(self, place: Path) -> list[Any]:
         if place == self._shared:
-            return [_FORMAT, [[s.st_ino, s.st_size, s.st_mtime_ns] for _, s in self._stats]]
-        return [_FORMAT, [[os.path.realpath(file), s.st_size, s.st_mtime_ns] for file, s in self._stats]]
+            return [_STAMP_FORMAT, [[s.st_ino, s.st_size, s.st_mtime_ns] for _, s in self._stats]]
+        return [
+            _STAMP_FORMAT,
+            [[os.path.realpath(file), s.st_size, s.st_mtime_ns] for file, s in self._stats],
+        ]
 
     def progress(self) -> FileProgress:
         """Return the record from which an interrupted check resumes."""
@@ -100,7 +68,7 @@ class Stamp:
     def read(self) -> dict[str, Any] | None:
         """Return the stored result, or None if it is missing, damaged or out of date."""
         for place in self._places:
-            with suppress(OSError, ValueError, KeyError, TypeError):
+            with suppress(OSError, ValueError, KeyError, TypeError):  # the check then runs again
                 stored = json.loads(place.read_text())
                 if stored["key"] == self._key(place):
                     return dict(stored["value"])
@@ -128,7 +96,7 @@ class Stamp:
                 value = check()
             except UserError:
                 for place in self._places:
-                    with suppress(OSError):
+                    with suppress(OSError):  # the place may be empty or read-only
                         place.unlink()
                 raise
             self.write(value)
@@ -162,7 +130,7 @@ def _lock(places: Sequence[Path]) -> ExitStack:
     """Lock the first writable place, if there is one."""
     stack = ExitStack()
     for place in places:
-        with suppress(OSError):
+        with suppress(OSError):  # the place may be read-only
             place.parent.mkdir(parents=True, exist_ok=True)
             stack.enter_context(exclusive(place))
             break
@@ -185,10 +153,7 @@ def beside(corpus: Path, check: str) -> Path:
     return corpus.parent / SHARED_FOLDER / f"{corpus.name}.{check}.json"
 
 
-# ---- prepared corpora ----------------------------------------------------------------------------------------------
-
-
-def verify_once(path: str | Path, *, setting: str = "data.sources.path", force: bool = False) -> Manifest:
+def verify_once(path: str | Path, *, setting: str = _SETTING, force: bool = False) -> Manifest:
     """Return the manifest of a prepared corpus, after verifying every byte unless it has a stamp.
 
     ``force`` ignores the stamp. Raises UserError as ``verify`` does.
@@ -202,35 +167,6 @@ def verify_once(path: str | Path, *, setting: str = "data.sources.path", force: 
 
     stamp.get(check, force=force)
     return manifest
-
-
-def open_corpus(folder: Path, *, setting: str = _SETTING, force: bool = False) -> Corpus:
-    """Open a prepared corpus with its stored layout, which saves every rank one read per record batch.
-
-    ``force`` ignores the stored layout. Raises UserError as `Corpus` does.
-    """
-    manifest = load_manifest(folder, setting=setting)
-    name = folder / "layout"
-    shared = beside(folder, "layout")
-    places = [place.with_suffix(".i64") for place in _places(name, shared)]
-
-    def stored() -> Corpus | None:
-        for place in () if force else places:
-            if arguments := map_layout(place, manifest):
-                return Corpus(folder, setting=setting, **arguments)
-        return None
-
-    if (corpus := stored()) is not None:
-        return corpus
-    with _lock(places):
-        if (corpus := stored()) is not None:
-            return corpus
-        with reading(folder, setting):  # releases up to 0.5.0 stored the layout in a stamp
-            earlier = None if force else Stamp(name, _corpus_files(folder, manifest), shared).read()
-        corpus = Corpus(folder, setting=setting, layout=earlier["batches"] if earlier else None)
-        pieces = layout_pieces(corpus)
-        _store(name, places, lambda _: pieces)
-        return corpus
 
 
 def mark_verified(folder: Path, manifest: Manifest) -> None:
@@ -260,3 +196,62 @@ def _corpus_stamp(folder: Path, manifest: Manifest, setting: str) -> Stamp:
 
 def _corpus_files(folder: Path, manifest: Manifest) -> list[Path]:
     return [folder / FILE_NAME, *(folder / record.name for record in manifest.files)]
+
+
+def open_corpus(folder: Path, *, setting: str = _SETTING, force: bool = False) -> Corpus:
+    """Open a prepared corpus with its stored layout, which saves every rank one read per record batch.
+
+    ``force`` ignores the stored layout. Raises UserError as `Corpus` does.
+    """
+    manifest = load_manifest(folder, setting=setting)
+    name = folder / "layout"
+    shared = beside(folder, "layout")
+    places = [place.with_suffix(".i64") for place in _places(name, shared)]
+
+    def stored() -> Corpus | None:
+        for place in () if force else places:
+            if arguments := _map_layout(place, manifest):
+                return Corpus(folder, setting=setting, **arguments)
+        return None
+
+    if (corpus := stored()) is not None:
+        return corpus
+    with _lock(places):
+        if (corpus := stored()) is not None:
+            return corpus
+        with reading(folder, setting):  # releases up to 0.5.0 stored the layout in a stamp
+            earlier = None if force else Stamp(name, _corpus_files(folder, manifest), shared).read()
+        corpus = Corpus(folder, setting=setting, layout=earlier["batches"] if earlier else None)
+        pieces = _layout_pieces(corpus)
+        _store(name, places, lambda _: pieces)
+        return corpus
+
+
+def _layout_pieces(corpus: Corpus) -> list[bytes | memoryview]:
+    """Return the contents of the file that locates a corpus's record batches. Ranks map it, and read only the rows they use.
+
+    It holds a key of 32 bytes, then ``Corpus.first_rows`` [N + 1] and ``Corpus.layout`` [N, 5] as little-endian int64.
+    """
+    arrays = [np.ascontiguousarray(array, "<i8").data for array in (corpus.first_rows, corpus.layout)]
+    return [_layout_key(corpus.manifest, len(corpus.layout)), *arrays]
+
+
+def _map_layout(path: Path, manifest: Manifest) -> dict[str, Any] | None:
+    """Return the arguments for `Corpus`; None if the file is missing, incomplete or that of another corpus."""
+    try:
+        data = map_file(path)
+    except OSError:
+        return None
+    batches, rest = divmod(len(data) - _LAYOUT_KEY_BYTES - 8, _LAYOUT_BATCH_BYTES)
+    if rest or data[:_LAYOUT_KEY_BYTES].tobytes() != _layout_key(manifest, batches):
+        return None
+    first_rows, layout = np.split(data[_LAYOUT_KEY_BYTES:].view("<i8"), [batches + 1])
+    if first_rows[-1] != manifest.counts.sequences:
+        return None
+    return {"first_rows": first_rows, "layout": layout}
+
+
+def _layout_key(manifest: Manifest, batches: int) -> bytes:
+    """The layout follows from the bytes of the files, so it stays valid when one is touched or copied again."""
+    hashes = " ".join(record.sha256 for record in manifest.files)
+    return hashlib.sha256(f"{_LAYOUT_FORMAT} {batches} {hashes}".encode()).digest()

@@ -35,10 +35,11 @@ from torchtitan_diloco.outer.samples.leases import is_lease
 from torchtitan_diloco.outer.samples.places import Layout
 from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths, island_name
 
-# JOINED audit
-
 BEFORE_THE_LEDGERS = -1
 """Placeholder island id for samples consumed in slots that no ledger records."""
+
+_SHOWN_RANGES = 20
+"""Maximum number of lost ranges printed per epoch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,22 +159,103 @@ class Account:
         return any(entry.get("own_history") for entry in self.entries)
 
 
-def audit(accounts: Sequence[Account]) -> Report:
+def audit_run(runs: Sequence[Path], *, setting: str = "RUN", events: Run | None = None) -> Report:
+    """Audit a run from its folders (several, when islands lie on several file systems).
+
+    ``events`` is the result of ``read_folders`` for them, if the caller has it.
+
+    Raises UserError naming ``setting`` when there is no ledger below one of them, or one cannot be read.
+    """
+    if not runs:
+        raise UserError(f"{setting}: no folder given; give the run folder, job.dump_folder/job.name")
+    ledgers = []
+    notes = []
+    reader = LedgerReader()
+    runs = list({run.resolve(): run for run in runs}.values())  # one that is given twice counts once
+    _require_one_run(runs, setting)
+    for run in runs:
+        if not (paths := RunPaths(run).island_files(IslandPaths.ledger)):
+            problem = f"has no {IslandPaths(island_name('*')).ledger}" if run.is_dir() else "is not a folder"
+            is_of_server = RunPaths(run).hub.exists() or RunPaths(run).lighthouse_marks.exists()
+            if is_of_server and not RunPaths(run).island_folders():
+                raise UserError(
+                    f"{setting}: {run} is the folder of a hub or a Lighthouse, and the ledgers are only at the sites; "
+                    f"copy each site's {ANY_ISLAND.ledger} into one folder, or run the audit at a site"
+                )
+            raise UserError(
+                f"{setting}: {run} {problem}; give the folder of a run that read [[data.sources]] (no ledger is kept "
+                'with training.dataset, or by several islands with semi_sync.method = "none")'
+            )
+        for island, path in paths.items():
+            try:
+                entries, broken = reader.read(path)
+            except OSError as error:
+                raise UserError(f"{setting}: cannot read {path}: {error.strerror}") from error
+            if broken:
+                notes.append(f"{path}: {broken} lines cannot be read and are left out")
+            running = _will_continue(IslandPaths(path.parent).state)
+            ledgers.append(Account(island, entries, read_reading(IslandPaths(path.parent).reading), running))
+    report = audit(ledgers)
+    report.notes += notes
+    _check_coverage(report, ledgers, events or read_folders(*runs))
+    if report.empty and notes:
+        report.problems.append("the readable ledger lines show no island that joined the run")
+    return report
+
+
+def _require_one_run(runs: Sequence[Path], setting: str) -> None:
+    """Reject folders of different runs. A folder without run.json (trainers started by hand) matches any run."""
+    known = {run: found for run in runs if (found := _run_id(run)) is not None}
+    for run, found in known.items():
+        first, expected = next(iter(known.items()))
+        if found != expected:
+            raise UserError(
+                f"{setting}: {first} is of run {expected} and {run} of run {found}; give folders of one run"
+            )
+
+
+def _run_id(run: Path) -> str | None:
+    try:
+        found = json.loads(RunPaths(run).launch_record.read_text(encoding="utf-8"))["run_id"]
+    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        return None
+    return found if isinstance(found, str) else None
+
+
+def _will_continue(state: Path) -> bool:
+    try:
+        return json.loads(state.read_text())["state"] in ("running", "resume")
+    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        return False
+
+
+def _check_coverage(report: Report, ledgers: Sequence[Account], run: Run) -> None:
+    """A ledger has the slots of all islands, but only up to its island's last one."""
+    present = {ledger.island for ledger in ledgers}
+    members = {int(i) for ledger in ledgers for entry in ledger.entries for i in entry.get("members", ())}
+    if report.slots and not report.empty:
+        report.missing_islands = sorted((members | run.islands.keys()) - present)
+    is_current = any(state_of(run.islands[i]) in (*ACTIVE, "done") for i in present & run.islands.keys())
+    is_separate = any(ledger.has_own_history for ledger in ledgers)
+    report.partial = bool(report.missing_islands) and (is_separate or not is_current)
+
+
+def audit(ledgers: Sequence[Account]) -> Report:
     """Audit a run from its islands' ledgers. Each ledger covers all slots committed while that island was a member."""
     report = Report()
-    sources = _sources(accounts, report)
-    accounts, rollbacks = _after_rollbacks(accounts, report)
-    separate = any(account.has_own_history for account in accounts)
+    sources = _sources(ledgers, report)
+    ledgers, rollbacks = _after_rollbacks(ledgers, report)
+    separate = any(ledger.has_own_history for ledger in ledgers)
     heads = []
-    for group in [[account] for account in accounts] if separate else [accounts]:
-        heals = not separate and all(account.slots for account in group)
-        history = History([entry for account in group for entry in account.entries], heals=heals)
+    for group in [[ledger] for ledger in ledgers] if separate else [ledgers]:
+        heals = not separate and all(ledger.slots for ledger in group)
+        history = History([entry for ledger in group for entry in ledger.entries], heals=heals)
         if head := _head(group, history, report):
             heads.append((head, history.chain(head["lineage"]), group))
     if not heads:
         report.empty = True
         return report
-    report.slots = any(account.slots for account in accounts)
+    report.slots = any(ledger.slots for ledger in ledgers)
     spans: dict[str, list[Span]] = defaultdict(list)
     held: set[str] = set()
     for head, chain, group in sorted(heads, key=lambda found: found[0]["slot"]):
@@ -185,7 +267,7 @@ def audit(accounts: Sequence[Account]) -> Report:
             spans[name] += more
     spans = _by_stream(spans, sources)
     # A job that has read its file again with the run's defaults has first described sources that it never read.
-    current = {name for account in accounts for start in account.starts[-1:] for name in start["sources"]}
+    current = {name for ledger in ledgers for start in ledger.starts[-1:] for name in start["sources"]}
     for name in sorted(sources.keys() & (current | set(map(source_of, spans)))):
         report.epochs += _source_report(name, sources[name], spans, held, report)
     # A branch inherits the positions of sources that it may no longer read.
@@ -195,13 +277,10 @@ def audit(accounts: Sequence[Account]) -> Report:
     return report
 
 
-# ---- the history ---------------------------------------------------------------------------------------------------
-
-
-def _sources(accounts: Sequence[Account], report: Report) -> dict[str, dict[str, Any]]:
+def _sources(ledgers: Sequence[Account], report: Report) -> dict[str, dict[str, Any]]:
     sources: dict[str, dict[str, Any]] = {}
-    for account in accounts:
-        for entry in account.starts:
+    for ledger in ledgers:
+        for entry in ledger.starts:
             for name, about in entry["sources"].items():
                 known = sources.setdefault(name, dict(about))
                 if (known["samples"], known["shards"]) != (about["samples"], about["shards"]):
@@ -212,36 +291,39 @@ def _sources(accounts: Sequence[Account], report: Report) -> dict[str, dict[str,
                 for part in map(Part._make, about.get("parts", ())):
                     if known.setdefault("stored", {}).setdefault(part.first, part) != part:
                         report.problems.append(
-                            f"source {name}: island {account.island} stores another text in the part at shard {part.first}"
+                            f"source {name}: island {ledger.island} stores another text in the part at shard {part.first}"
                         )
     return sources
 
 
-def _after_rollbacks(accounts: Sequence[Account], report: Report) -> tuple[Sequence[Account], list[Entry]]:
-    """Return the accounts of the surviving history, and the rollbacks that are part of it."""
-    rollbacks = rollbacks_in(entry for account in accounts for entry in account.entries)
+def _after_rollbacks(ledgers: Sequence[Account], report: Report) -> tuple[Sequence[Account], list[Entry]]:
+    """Return the ledgers of the surviving history, and the rollbacks that are part of it."""
+    rollbacks = rollbacks_in(entry for ledger in ledgers for entry in ledger.entries)
     if not rollbacks:
-        return accounts, []
+        return ledgers, []
     steps = ", then to ".join(str(rollback["step"]) for rollback in rollbacks)
     report.notes.append(f"the run was rolled back to step {steps}; the discarded history is not counted")
     latest = rollbacks[-1]["generation"]
-    has_followed = lambda account: any(r["generation"] == latest for r in rollbacks_in(account.entries))
-    accounts = [
+
+    def has_followed(ledger: Account) -> bool:
+        return any(rollback["generation"] == latest for rollback in rollbacks_in(ledger.entries))
+
+    ledgers = [
         replace(
-            account,
-            entries=surviving(account.entries, rollbacks),
-            reading=account.reading if has_followed(account) else None,
+            ledger,
+            entries=surviving(ledger.entries, rollbacks),
+            reading=ledger.reading if has_followed(ledger) else None,
         )
-        for account in accounts
+        for ledger in ledgers
     ]
-    return accounts, rollbacks_in(entry for account in accounts for entry in account.entries)
+    return ledgers, rollbacks_in(entry for ledger in ledgers for entry in ledger.entries)
 
 
-def _head(accounts: Sequence[Account], history: History, report: Report) -> Entry | None:
+def _head(ledgers: Sequence[Account], history: History, report: Report) -> Entry | None:
     """Return the run's head: the newest island head that is not an ancestor of another."""
     last = {
-        account.island: next((e for e in reversed(account.entries) if e["kind"] in ("head", "commit")), None)
-        for account in accounts
+        ledger.island: next((e for e in reversed(ledger.entries) if e["kind"] in ("head", "commit")), None)
+        for ledger in ledgers
     }
     heads = {island: entry for island, entry in last.items() if entry is not None}
     if not heads:
@@ -258,7 +340,8 @@ def _head(accounts: Sequence[Account], history: History, report: Report) -> Entr
             continue
         # An island that committed on top of this head is newer, regardless of timestamps.
         if any(e["parent"] == best["lineage"] for e in ahead):
-            best, known = entry, known | {e["lineage"] for e in ahead}
+            best = entry
+            known = known | {e["lineage"] for e in ahead}
         else:
             report.notes.append(
                 f"island {island} is on a diverged history (slot {entry['slot']}); its {len(ahead)} slots since the "
@@ -329,7 +412,8 @@ def _skip(rollback: Entry, reached: dict[str, int], spans: dict[str, list[Span]]
 def _gap_note(previous: Entry | None, gap: Entry, samples: int) -> str:
     if previous is None:
         return f"the ledgers begin after slot {gap['slot']}; earlier samples count as consumed"
-    first, last = previous["slot"] + 1, gap["slot"]
+    first = previous["slot"] + 1
+    last = gap["slot"]
     slots = f"slot {last}" if first == last else f"slots {first} to {last}"
     return (
         f"the audited islands received {slots} only by healing; the {samples} samples up to the healed positions count as "
@@ -338,26 +422,24 @@ def _gap_note(previous: Entry | None, gap: Entry, samples: int) -> str:
 
 
 def _add_reads(
-    spans: dict[str, list[Span]], accounts: Sequence[Account], on_chain: set[str], lineage: str
+    spans: dict[str, list[Span]], ledgers: Sequence[Account], on_chain: set[str], lineage: str
 ) -> None:
     """Add the samples that islands recorded as read but did not commit."""
-    for account in accounts:
-        for entry in account.entries:
+    for ledger in ledgers:
+        for entry in ledger.entries:
             if entry["kind"] == "dropped":
-                _add(spans, entry["streams"], account.island, entry["cause"])
+                _add(spans, entry["streams"], ledger.island, entry["cause"])
             elif entry["kind"] == "commit" and entry["lineage"] not in on_chain:
-                cause = f"{'slot' if account.slots else 'step'} {entry['slot']} belongs to a history that was not continued"
+                cause = f"{'slot' if ledger.slots else 'step'} {entry['slot']} belongs to a history that was not continued"
                 for island, streams in [*entry["consumed"].items(), *entry["skipped"].items()]:
                     _add(spans, streams, int(island), cause)
-        if account.reading is not None and not account.slots and account.reading["lineage"] == lineage:
-            for name, (begin, end) in account.reading["streams"].items():
-                spans[name].append(Span(begin, end, "consumed", account.island))
-        elif account.reading is not None:
-            going = account.running and account.reading["lineage"] == lineage
-            cause = (
-                "" if going else f"island {account.island} stopped or failed before its slot was committed"
-            )
-            _add(spans, account.reading["streams"], account.island, cause)
+        if ledger.reading is not None and not ledger.slots and ledger.reading["lineage"] == lineage:
+            for name, (begin, end) in ledger.reading["streams"].items():
+                spans[name].append(Span(begin, end, "consumed", ledger.island))
+        elif ledger.reading is not None:
+            going = ledger.running and ledger.reading["lineage"] == lineage
+            cause = "" if going else f"island {ledger.island} stopped or failed before its slot was committed"
+            _add(spans, ledger.reading["streams"], ledger.island, cause)
 
 
 def _add(spans: dict[str, list[Span]], streams: Mapping[str, Sequence[int]], island: int, cause: str) -> None:
@@ -365,16 +447,13 @@ def _add(spans: dict[str, list[Span]], streams: Mapping[str, Sequence[int]], isl
         spans[name].append(Span(begin, end, "read", island, cause))
 
 
-def _held(chain: Sequence[Entry], accounts: Sequence[Account]) -> set[str]:
+def _held(chain: Sequence[Entry], ledgers: Sequence[Account]) -> set[str]:
     """Streams that an island of the last slot can read; before the first slot, that any island can."""
     if commits := [entry for entry in chain if entry["kind"] == "commit"]:
         all_holds = list(commits[-1]["members"].values())
     else:
-        all_holds = [entry["holds"] for account in accounts for entry in account.starts]
+        all_holds = [entry["holds"] for ledger in ledgers for entry in ledger.starts]
     return held_streams(all_holds)
-
-
-# ---- samples -------------------------------------------------------------------------------------------------------
 
 
 def _by_stream(spans: Mapping[str, list[Span]], sources: Mapping[str, Any]) -> dict[str, list[Span]]:
@@ -404,7 +483,8 @@ def _joined(spans: Iterable[Span]) -> list[Span]:
 def _source_report(
     name: str, about: Mapping[str, Any], spans: Mapping[str, list[Span]], held: set[str], report: Report
 ) -> list[EpochReport]:
-    samples, shards = about["samples"], about["shards"]
+    samples = about["samples"]
+    shards = about["shards"]
     stored = {
         shard: size for part in about.get("stored", {}).values() for shard, size in part.sizes().items()
     }
@@ -442,9 +522,7 @@ def _pieces(spans: Iterable[Span], borders: set[int]) -> Iterable[tuple[int, int
     covering: list[Span] = []
     ordered = sorted(points)
     for begin, end in itertools.pairwise(ordered):
-        covering = [span for span in covering if span.end > begin] + [
-            span for span in begins[begin] if span.end > begin
-        ]
+        covering = [span for span in (*covering, *begins[begin]) if span.end > begin]
         yield begin, end, covering
 
 
@@ -476,95 +554,8 @@ def _count(
         row.deferred += number
 
 
-# JOINED run_audit
-# Read and audit the ledgers in run folders, and format the report.
-
-SHOWN = 20
-"""Maximum number of lost ranges printed per epoch."""
-
-
-def audit_run(runs: Sequence[Path], *, setting: str = "RUN", events: Run | None = None) -> Report:
-    """Audits a run from its folders (several, when islands lie on several file systems).
-
-    ``events`` is the result of ``read_folders`` for them, if the caller has it.
-
-    Raises UserError naming ``setting`` when there is no ledger below one of them, or one cannot be read.
-    """
-    if not runs:
-        raise UserError(f"{setting}: no folder given; give the run folder, job.dump_folder/job.name")
-    accounts, notes = [], []
-    ledgers = LedgerReader()
-    runs = list({run.resolve(): run for run in runs}.values())  # one that is given twice counts once
-    _require_one_run(runs, setting)
-    for run in runs:
-        if not (paths := RunPaths(run).island_files(IslandPaths.ledger)):
-            problem = f"has no {IslandPaths(island_name('*')).ledger}" if run.is_dir() else "is not a folder"
-            is_of_server = RunPaths(run).hub.exists() or RunPaths(run).lighthouse_marks.exists()
-            if is_of_server and not RunPaths(run).island_folders():
-                raise UserError(
-                    f"{setting}: {run} is the folder of a hub or a Lighthouse, and the ledgers are only at the sites; "
-                    f"copy each site's {ANY_ISLAND.ledger} into one folder, or run the audit at a site"
-                )
-            raise UserError(
-                f"{setting}: {run} {problem}; give the folder of a run that read [[data.sources]] (no ledger is kept "
-                'with training.dataset, or by several islands with semi_sync.method = "none")'
-            )
-        for island, path in paths.items():
-            try:
-                entries, broken = ledgers.read(path)
-            except OSError as error:
-                raise UserError(f"{setting}: cannot read {path}: {error.strerror}") from error
-            if broken:
-                notes.append(f"{path}: {broken} lines cannot be read and are left out")
-            running = _will_continue(IslandPaths(path.parent).state)
-            accounts.append(Account(island, entries, read_reading(IslandPaths(path.parent).reading), running))
-    report = audit(accounts)
-    report.notes += notes
-    _check_coverage(report, accounts, events or read_folders(*runs))
-    if report.empty and notes:
-        report.problems.append("the readable ledger lines show no island that joined the run")
-    return report
-
-
-def _check_coverage(report: Report, accounts: Sequence[Account], run: Run) -> None:
-    """A ledger has the slots of all islands, but only up to its island's last one."""
-    present = {account.island for account in accounts}
-    members = {int(i) for account in accounts for entry in account.entries for i in entry.get("members", ())}
-    if report.slots and not report.empty:
-        report.missing_islands = sorted((members | run.islands.keys()) - present)
-    is_current = any(state_of(run.islands[i]) in (*ACTIVE, "done") for i in present & run.islands.keys())
-    is_separate = any(account.has_own_history for account in accounts)
-    report.partial = bool(report.missing_islands) and (is_separate or not is_current)
-
-
-def _require_one_run(runs: Sequence[Path], setting: str) -> None:
-    """Reject folders of different runs. A folder without run.json (trainers started by hand) matches any run."""
-    known = {run: found for run in runs if (found := _run_id(run)) is not None}
-    for run, found in known.items():
-        first, expected = next(iter(known.items()))
-        if found != expected:
-            raise UserError(
-                f"{setting}: {first} is of run {expected} and {run} of run {found}; give folders of one run"
-            )
-
-
-def _run_id(run: Path) -> str | None:
-    try:
-        found = json.loads(RunPaths(run).launch_record.read_text(encoding="utf-8"))["run_id"]
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return None
-    return found if isinstance(found, str) else None
-
-
-def _will_continue(state: Path) -> bool:
-    try:
-        return json.loads(state.read_text())["state"] in ("running", "resume")
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return False
-
-
 def describe(report: Report, tokens: Sequence[str] = ()) -> str:
-    """Format a table of epochs, the lines of the token account, the lost ranges with their causes, and the problems."""
+    """Format a table of epochs, the lines about ``tokens``, the lost ranges with their causes, and the problems."""
     if report.empty and report.ok:
         return "no island has joined the run yet: there is nothing to audit"
     lines = [f"up to slot {report.slot}"] if report.slot >= 0 else ["no slot was committed"]
@@ -589,12 +580,14 @@ def describe(report: Report, tokens: Sequence[str] = ()) -> str:
         lines.append(f"{name:<34} {row.epoch:>5} " + " ".join(f"{cell:>10}" for cell in cells))
     lines += tokens
     for row in () if report.partial else report.epochs:
-        for lost in row.ranges[:SHOWN]:
+        for lost in row.ranges[:_SHOWN_RANGES]:
             lines.append(
                 f"lost: epoch {row.epoch}, stream {lost.stream}, positions {lost.begin} to {lost.end - 1}: {lost.cause}"
             )
-        if len(row.ranges) > SHOWN:
-            lines.append(f"lost: epoch {row.epoch}: {len(row.ranges) - SHOWN} more ranges (see --json)")
+        if len(row.ranges) > _SHOWN_RANGES:
+            lines.append(
+                f"lost: epoch {row.epoch}: {len(row.ranges) - _SHOWN_RANGES} more ranges (see --json)"
+            )
     lines += [f"note: {note}" for note in report.notes]
     lines += [f"broken: {problem}" for problem in report.problems]
     lines += [

@@ -1,4 +1,4 @@
-"""Link the entries of all ledgers into chains of committed slots.
+"""Reconstruct a run's history from ledger entries: validate them, and link them into chains of committed slots.
 
 The hub can commit a slot whose result reaches every island only through a heal. No ledger has a ``commit`` entry for it, but
 the ``head`` entry written after the heal has the stream positions. Such slots become one link of kind ``gap``: that head,
@@ -16,8 +16,8 @@ from torchtitan_diloco.outer.samples.assignment import expand, split, stream
 from torchtitan_diloco.outer.samples.leases import LeaseName, Leases, is_lease, parse_name, run_positions
 from torchtitan_diloco.outer.samples.places import MOST_SHARDS, Block, Layout, Region
 
-# JOINED entries
-# Validate and read ledger entries, which may have been edited by hand.
+Entry = Mapping[str, Any]
+_Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class _Stream(str):
@@ -26,13 +26,6 @@ class _Stream(str):
 
 class _Shards(str):
     """Ranges of shard numbers."""
-
-
-_PARSERS: dict[type, Callable[[str], object]] = {
-    _Stream: lambda name: parse_name(name) if is_lease(name) else split(name),
-    _Shards: expand,
-}
-_Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class _Range(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -50,6 +43,11 @@ class _Source(msgspec.Struct):
     shards: Annotated[int, msgspec.Meta(gt=0)]
     parts: list[tuple[_Count, Annotated[int, msgspec.Meta(gt=0, le=MOST_SHARDS)], _Count]] = []
 
+
+_PARSERS: dict[type, Callable[[str], object]] = {
+    _Stream: lambda name: parse_name(name) if is_lease(name) else split(name),
+    _Shards: expand,
+}
 
 _Streams = dict[_Stream, _Range]
 _Positions = dict[_Stream, _Count]
@@ -73,14 +71,11 @@ _FIELDS: dict[str, dict[str, Any]] = {
 _SCHEMAS = {kind: msgspec.defstruct(kind, fields.items()) for kind, fields in _FIELDS.items()}
 
 
-def _parse_text(kind: type, value: Any) -> Any:
-    """Check a string that has a syntax of its own, for msgspec. Raises ValueError."""
-    _PARSERS[kind](msgspec.convert(value, str))
-    return kind(value)
-
-
 def is_entry(kind: str, entry: dict[str, Any]) -> bool:
-    """Return whether an entry has the fields and types that its ``kind`` requires. Unknown kinds are accepted."""
+    """Return whether an entry, which may have been edited by hand, has the fields and types that its ``kind`` requires.
+
+    Unknown kinds are accepted.
+    """
     try:
         msgspec.convert(entry, _SCHEMAS.get(kind, Any), str_keys=True, dec_hook=_parse_text)
         if "leases" in entry:
@@ -90,15 +85,17 @@ def is_entry(kind: str, entry: dict[str, Any]) -> bool:
     return True
 
 
-def committed_ends(entry: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
+def _parse_text(kind: type[str], value: object) -> str:
+    """Check a string that has a syntax of its own, for msgspec. Raises ValueError."""
+    _PARSERS[kind](msgspec.convert(value, str))
+    return kind(value)
+
+
+def committed_ends(entry: Entry) -> Iterator[tuple[str, int]]:
     """Yield the stream and the end of each range that an entry records as consumed or skipped."""
     for streams in (*entry.get("consumed", {}).values(), *entry.get("skipped", {}).values()):
         for name, (_, end) in streams.items():
             yield name, end
-
-
-# JOINED leased
-# Relate the leases in ledger entries to streams, and to the table in a ``head`` entry, which lacks expired ones.
 
 
 def source_of(name: str) -> str:
@@ -107,13 +104,19 @@ def source_of(name: str) -> str:
 
 def block_of(name: str, layout: Layout, begin: int, end: int) -> Block:
     """Return the samples at the positions [begin, end) of a lease or a stream. Shards that the source lacks are left out."""
-    mask, first = parse_name(name)[1:3] if is_lease(name) else (1 << min(split(name)[1], layout.shards), 0)
+    if is_lease(name):
+        lease = parse_name(name)
+        mask = lease.mask
+        first = lease.begin
+    else:
+        mask = 1 << min(split(name)[1], layout.shards)
+        first = 0
     if not (mask := mask & layout.everything):
         return Block(0, 0, 0)
     return Block(mask, layout.after(mask, first, begin), layout.after(mask, first, end))
 
 
-def committed_positions(entries: Iterable[Mapping[str, Any]]) -> dict[str, int]:
+def committed_positions(entries: Iterable[Entry]) -> dict[str, int]:
     """Return each stream's position after the last sample that a ledger records as committed."""
     ends: dict[str, int] = {}
     layouts: dict[str, Layout] = {}
@@ -128,7 +131,8 @@ def committed_positions(entries: Iterable[Mapping[str, Any]]) -> dict[str, int]:
             reach(run_positions(entry).items())
         reach(committed_ends(entry))
     for name in list(filter(is_lease, ends)):
-        source, count = source_of(name), ends.pop(name)
+        source = source_of(name)
+        count = ends.pop(name)
         # The ledgers of a source's own sites have its layout.
         if layout := layouts.get(source):
             reach(
@@ -138,9 +142,9 @@ def committed_positions(entries: Iterable[Mapping[str, Any]]) -> dict[str, int]:
 
 
 class TableAtHead:
-    """The samples that were committed when an island wrote a ``head`` entry."""
+    """The samples that were committed when an island wrote a ``head`` entry, whose table lacks the expired leases."""
 
-    def __init__(self, head: Mapping[str, Any]) -> None:
+    def __init__(self, head: Entry) -> None:
         self._positions = head["positions"]
         pools = Leases.from_json(head["leases"]).pools if "leases" in head else {}
         self.consumed = {source: (pool.layout, pool.consumed()) for source, pool in pools.items()}
@@ -172,7 +176,7 @@ class RecordedSamples:
         self._regions: dict[str, Region] = {}
         self._added: dict[str, int] = {}
 
-    def add_missing(self, head: Mapping[str, Any], reached: Mapping[str, int]) -> dict[str, int]:
+    def add_missing(self, head: Entry, reached: Mapping[str, int]) -> dict[str, int]:
         """Account for the samples that ``head`` has committed beyond the ``reached`` positions of leases and streams.
 
         Returns them as leases of no island, with their sizes.
@@ -193,11 +197,6 @@ class RecordedSamples:
         return missing
 
 
-# JOINED history
-
-Entry = Mapping[str, Any]
-
-
 def rollbacks_in(entries: Iterable[Entry]) -> list[Entry]:
     """Return the ``rollback`` entries, one of each generation, oldest first."""
     found = {entry["generation"]: entry for entry in entries if entry["kind"] == "rollback"}
@@ -206,11 +205,13 @@ def rollbacks_in(entries: Iterable[Entry]) -> list[Entry]:
 
 def surviving(entries: Sequence[Entry], rollbacks: Iterable[Entry]) -> list[Entry]:
     """Remove from one island's ledger what these rollbacks, and its own, have discarded."""
-    known, kept = [*rollbacks, *rollbacks_in(entries)], []
+    known = [*rollbacks, *rollbacks_in(entries)]
+    kept = []
     generation = slot = 0  # of the island's state
     for entry in entries:
         if entry["kind"] == "rollback":
-            generation, slot = max(generation, entry["generation"]), entry["slot"]
+            generation = max(generation, entry["generation"])
+            slot = entry["slot"]
         elif entry["kind"] in ("head", "commit"):
             slot = entry["slot"] + (entry["kind"] == "commit")
         # Samples that were read after the target, but not committed, are discarded too.
@@ -264,7 +265,6 @@ class History:
 
     def _before(self, gap: Entry) -> str | None:
         """Return the newest lineage that can precede a gap. A history that read beyond the gap's positions cannot."""
-
         table = TableAtHead(gap)
 
         def precedes(link: Entry) -> bool:

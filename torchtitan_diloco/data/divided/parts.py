@@ -1,4 +1,9 @@
-"""Compare the parts that a site stores with the index of their divided corpus."""
+"""The parts of a divided corpus that a site stores: compare them with the index, and read them as one source.
+
+That source has the same identity and shards at all sites. Each part has shards of its own, so a share is a set of shards,
+and leases divide the parts that several sites store. A site knows the true size only of its own parts. The size on which all
+agree is therefore an estimate from the common part.
+"""
 
 import hashlib
 import os
@@ -19,8 +24,6 @@ from torchtitan_diloco.data.tokens.listing import SETTING
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.util.units import first_names
-
-# JOINED parts
 
 NAMED = 5
 """Files or parts in one message."""
@@ -135,13 +138,6 @@ def require_files(listed: Sequence[File], found: Sequence[File], where: Path, se
             f"{setting}: {where} {' and '.join(clauses)}, compared with the index of the divided corpus; use the "
             "original files, and no others"
         )
-
-
-# JOINED reader
-# Read the parts that a site stores as one source, which has the same identity and shards at all sites.
-#
-# Each part has shards of its own, so a share is a set of shards, and leases divide the parts that several sites store. A
-# site knows the true size only of its own parts. The size on which all agree is therefore an estimate from the common part.
 
 
 class DividedCorpus:

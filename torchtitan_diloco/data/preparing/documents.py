@@ -30,132 +30,13 @@ from torchtitan_diloco.data.preparing.formats import (
 )
 from torchtitan_diloco.errors import UserError, os_reason
 
-# JOINED notebooks
-# Read the text and the code of a Jupyter notebook, without its outputs and pictures.
-
 SUFFIX = ".ipynb"
-_EMBEDDED = re.compile(r"(?<=;base64,)[A-Za-z0-9+/=]+")
+_EMBEDDED_PICTURE = re.compile(r"(?<=;base64,)[A-Za-z0-9+/=]+")
 """The content of a data URL, which is how Colab stores a picture in a Markdown cell."""
-_REMEDY = "repair it, or select the other files with a quoted glob pattern"
-
-
-def cell_texts(document: str) -> Iterator[str]:
-    """Yield the source of each cell, with blank lines between them. Raises BadInput unless the format is 3 or 4."""
-    if not document.strip():
-        return
-    try:
-        notebook = json.loads(document)
-        sheets = notebook.get("worksheets", [notebook])  # only format 3 has them
-        sources = [
-            "".join(cell.get("source") or cell.get("input") or "")
-            for sheet in sheets
-            for cell in sheet["cells"]
-        ]
-        "".join(sources).encode()  # JSON can spell half a surrogate pair, which no tokenizer takes
-    except json.JSONDecodeError as error:
-        raise BadInput(error.lineno, f"a notebook that is not JSON ({error.msg}); {_REMEDY}") from error
-    except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
-        raise BadInput(1, f"not a Jupyter notebook with cells of text; {_REMEDY}") from error
-    for number, source in enumerate(filter(str.strip, sources)):
-        separator = "\n" if number else ""
-        yield separator + _EMBEDDED.sub("", source).rstrip() + "\n"
-
-
-# JOINED tables
-# Documents of tabular files: Parquet, and Arrow IPC files and streams.
+_NOTEBOOK_REMEDY = "repair it, or select the other files with a quoted glob pattern"
 
 _TEXT_TYPES = ("string", "large_string", "string_view", "binary", "large_binary", "binary_view", "null")
-_ROWS = 1024  # read at once
-
-
-def table_texts(
-    file: BinaryIO,
-    path: Path,
-    text_key: str,
-    setting: str,
-    part: tuple[int, int] | None,
-    kind: str,
-    on_bad: OnBadRow | None = None,
-) -> Iterator[str | None]:
-    """Yield the column ``text_key``, including null and empty texts. ``kind`` is "parquet" or "arrow".
-
-    ``part`` is the row groups [begin, end) of a Parquet file; None = all. Raises UserError naming the file when it cannot be
-    read or has no such column of text.
-    """
-    row = 0
-    try:
-        if kind == "parquet":
-            parquet = pq.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
-            _check(parquet.schema_arrow, path, text_key, setting)
-            if part is not None:  # rows are counted from the start of the file
-                row = sum(parquet.metadata.row_group(i).num_rows for i in range(part[0]))
-            groups = None if part is None else list(range(*part))
-            batches = parquet.iter_batches(batch_size=_ROWS, row_groups=groups, columns=[text_key])
-        else:
-            schema, batches = _open_ipc(file)
-            _check(schema, path, text_key, setting)
-        for batch in batches:
-            for value in batch.column(text_key):
-                row += 1
-                try:
-                    text = value.as_py()
-                    yield text.decode() if isinstance(text, bytes) else text
-                except UnicodeDecodeError:
-                    if on_bad is None:
-                        raise
-                    on_bad(row, f"row {row}: not UTF-8 text")
-    except UnicodeDecodeError:
-        raise UserError(f"{setting}: {path}, row {row}: not UTF-8 text") from None
-    except (pa.ArrowException, OSError) as error:
-        raise UserError(f"{setting}: {path} is damaged ({error})") from error
-
-
-def _open_ipc(file: BinaryIO) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
-    start = file.tell()
-    random_access = file.read(6) == b"ARROW1"
-    file.seek(start)
-    if random_access:
-        reader = pa.ipc.open_file(file)
-        return reader.schema, map(reader.get_batch, range(reader.num_record_batches))
-    stream = pa.ipc.open_stream(file)
-    return stream.schema, iter(stream)
-
-
-def _check(schema: pa.Schema, path: Path, text_key: str, setting: str) -> None:
-    index = schema.get_field_index(text_key)
-    kind = schema.field(index).type if index >= 0 else None
-    if isinstance(kind, pa.DictionaryType):
-        kind = kind.value_type
-    if str(kind) not in _TEXT_TYPES:
-        columns = ", ".join(f"{field.name} ({field.type})" for field in schema)
-        raise UserError(
-            f"{setting}: {path} has no column {text_key!r} with text (see --text-key); it has {columns}"
-        )
-
-
-def row_groups(path: Path) -> list[int]:
-    """Bytes of each row group of a Parquet file. Raises pyarrow's exceptions for other files."""
-    metadata = pq.read_metadata(path)
-    return [metadata.row_group(i).total_byte_size for i in range(metadata.num_row_groups)]
-
-
-def datasets_files(folder: Path, setting: str) -> list[Path]:
-    """The Arrow files of a folder that ``datasets.Dataset.save_to_disk`` has written, in order.
-
-    Raises UserError naming ``setting`` when it is no such folder.
-    """
-    state = folder / "state.json"
-    try:
-        files = [folder / str(entry["filename"]) for entry in json.loads(state.read_text())["_data_files"]]
-    except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
-        raise UserError(
-            f"{setting}: {folder} is neither a file nor a Hugging Face dataset folder (state.json: {error}); give files, "
-            "or a folder from Dataset.save_to_disk (for a DatasetDict: one of its sub-folders)"
-        ) from error
-    return files
-
-
-# JOINED documents
+_ROWS = 1024  # of a table, read at once
 
 
 class DocumentReader:
@@ -164,7 +45,7 @@ class DocumentReader:
     Args:
         text_key: JSON key or table column that holds the text.
         setting: Name of the file's setting in error messages.
-        part: Bytes [begin, end) of a text or JSONL file (see ``chunks``), or row groups of a Parquet file.
+        part: Bytes [begin, end) of a text or JSONL file (see ``sources.Chunk``), or row groups of a Parquet file.
         input_format: Overrides format detection.
         on_bad: Lets the caller skip malformed rows. Lines count from the start of ``part``, table rows from the file's.
 
@@ -181,8 +62,12 @@ class DocumentReader:
         input_format: Format = "auto",
         on_bad: OnBadRow | None = None,
     ) -> None:
-        self._path, self._text_key, self._setting, self._part = path, text_key, setting, part
-        self._requested, self._on_bad = input_format, on_bad
+        self._path = path
+        self._text_key = text_key
+        self._setting = setting
+        self._part = part
+        self._requested = input_format
+        self._on_bad = on_bad
         self.skipped = 0
         """Records read so far whose text was null or empty."""
         try:
@@ -237,7 +122,7 @@ class DocumentReader:
             if self.format == "file":
                 lines = self._lines(parsers.PIECE_CHARACTERS)
                 if format_suffix(self._path) == SUFFIX:
-                    lines = cell_texts("".join(lines))
+                    lines = _cell_texts("".join(lines))
                 yield from parsers.whole_text(lines)
                 return
             if self.format in ("text", "lines"):
@@ -257,7 +142,7 @@ class DocumentReader:
         if self.is_table:
             if self.compression:
                 raise BadInput(1, f"{self.format} inside {self.compression}; decompress the file first")
-            return table_texts(
+            return _table_texts(
                 self._raw, self._path, key, self._setting, self._part, self.format, self._on_bad
             )
         if self.is_jsonl:
@@ -332,3 +217,117 @@ def count_lines(path: Path, begin: int, end: int) -> int:
         while block := file.read(min(end - file.tell(), 1 << 20)):
             count += block.count(b"\n")
     return count
+
+
+def _cell_texts(document: str) -> Iterator[str]:
+    """Yield the text and the code of a Jupyter notebook's cells, without outputs and pictures, between blank lines.
+
+    Raises BadInput unless the notebook's format is 3 or 4.
+    """
+    if not document.strip():
+        return
+    try:
+        notebook = json.loads(document)
+        sheets = notebook.get("worksheets", [notebook])  # only format 3 has them
+        sources = [
+            "".join(cell.get("source") or cell.get("input") or "")
+            for sheet in sheets
+            for cell in sheet["cells"]
+        ]
+        "".join(sources).encode()  # JSON can spell half a surrogate pair, which no tokenizer takes
+    except json.JSONDecodeError as error:
+        raise BadInput(
+            error.lineno, f"a notebook that is not JSON ({error.msg}); {_NOTEBOOK_REMEDY}"
+        ) from error
+    except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
+        raise BadInput(1, f"not a Jupyter notebook with cells of text; {_NOTEBOOK_REMEDY}") from error
+    for number, source in enumerate(filter(str.strip, sources)):
+        separator = "\n" if number else ""
+        yield separator + _EMBEDDED_PICTURE.sub("", source).rstrip() + "\n"
+
+
+def _table_texts(
+    file: BinaryIO,
+    path: Path,
+    text_key: str,
+    setting: str,
+    part: tuple[int, int] | None,
+    kind: str,
+    on_bad: OnBadRow | None = None,
+) -> Iterator[str | None]:
+    """Yield the column ``text_key``, even if null or empty. ``kind`` is "parquet", or "arrow" for IPC files and streams.
+
+    ``part`` is the row groups [begin, end) of a Parquet file; None = all. Raises UserError naming the file when it cannot be
+    read or has no such column of text.
+    """
+    row = 0
+    try:
+        if kind == "parquet":
+            parquet = pq.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
+            _require_text_column(parquet.schema_arrow, path, text_key, setting)
+            if part is not None:  # rows are counted from the start of the file
+                row = sum(parquet.metadata.row_group(i).num_rows for i in range(part[0]))
+            groups = None if part is None else list(range(*part))
+            batches = parquet.iter_batches(batch_size=_ROWS, row_groups=groups, columns=[text_key])
+        else:
+            schema, batches = _open_ipc(file)
+            _require_text_column(schema, path, text_key, setting)
+        for batch in batches:
+            for value in batch.column(text_key):
+                row += 1
+                try:
+                    text = value.as_py()
+                    yield text.decode() if isinstance(text, bytes) else text
+                except UnicodeDecodeError:
+                    if on_bad is None:
+                        raise
+                    on_bad(row, f"row {row}: not UTF-8 text")
+    except UnicodeDecodeError:
+        raise UserError(f"{setting}: {path}, row {row}: not UTF-8 text") from None
+    except (pa.ArrowException, OSError) as error:
+        raise UserError(f"{setting}: {path} is damaged ({error})") from error
+
+
+def _open_ipc(file: BinaryIO) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+    start = file.tell()
+    random_access = file.read(6) == b"ARROW1"
+    file.seek(start)
+    if random_access:
+        reader = pa.ipc.open_file(file)
+        return reader.schema, map(reader.get_batch, range(reader.num_record_batches))
+    stream = pa.ipc.open_stream(file)
+    return stream.schema, iter(stream)
+
+
+def _require_text_column(schema: pa.Schema, path: Path, text_key: str, setting: str) -> None:
+    index = schema.get_field_index(text_key)
+    kind = schema.field(index).type if index >= 0 else None
+    if isinstance(kind, pa.DictionaryType):
+        kind = kind.value_type
+    if str(kind) not in _TEXT_TYPES:
+        columns = ", ".join(f"{field.name} ({field.type})" for field in schema)
+        raise UserError(
+            f"{setting}: {path} has no column {text_key!r} with text (see --text-key); it has {columns}"
+        )
+
+
+def row_groups(path: Path) -> list[int]:
+    """Bytes of each row group of a Parquet file. Raises pyarrow's exceptions for other files."""
+    metadata = pq.read_metadata(path)
+    return [metadata.row_group(i).total_byte_size for i in range(metadata.num_row_groups)]
+
+
+def datasets_files(folder: Path, setting: str) -> list[Path]:
+    """The Arrow files of a folder that ``datasets.Dataset.save_to_disk`` has written, in order.
+
+    Raises UserError naming ``setting`` when it is no such folder.
+    """
+    state = folder / "state.json"
+    try:
+        files = [folder / str(entry["filename"]) for entry in json.loads(state.read_text())["_data_files"]]
+    except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
+        raise UserError(
+            f"{setting}: {folder} is neither a file nor a Hugging Face dataset folder (state.json: {error}); give files, "
+            "or a folder from Dataset.save_to_disk (for a DatasetDict: one of its sub-folders)"
+        ) from error
+    return files

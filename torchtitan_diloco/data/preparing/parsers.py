@@ -13,8 +13,6 @@ from pathlib import Path
 from torchtitan_diloco.data.preparing.formats import SEPARATOR_LINE, BadInput, OnBadRow, reject_row
 from torchtitan_diloco.errors import UserError
 
-# JOINED parsers
-
 PIECE_CHARACTERS = 1 << 16
 MAX_RECORD = 1 << 28
 """Characters of a JSON or CSV record, which is parsed whole and takes several times its size in memory."""
@@ -35,6 +33,33 @@ class Unfinished(str):
 
 class Oversized(str):
     """Stands for a line beyond `MAX_RECORD`, which was not read."""
+
+
+class TooManyBadRows(UserError):
+    """The input has more malformed rows than ``--max-bad-rows``."""
+
+
+class BadRows:
+    """Skips up to ``limit`` malformed rows in all files of a corpus. ``report`` receives one message for each."""
+
+    def __init__(self, setting: str, limit: int = 0, report: Callable[[str], None] = lambda _: None) -> None:
+        self._setting = setting
+        self.limit = limit
+        self._report = report
+        self.count = 0
+
+    def add(self, path: Path, line: int, problem: str) -> None:
+        """Record a row by its line, or its number in a table. Raises TooManyBadRows."""
+        self.count += 1
+        if self.count <= self.limit:
+            self._report(f"skipped {path}:{line}: {problem}")
+            return
+        remedy = (
+            f"More than {self.limit} row(s) are malformed; correct them or raise --max-bad-rows"
+            if self.limit
+            else "To skip such rows, run `data prepare` with --max-bad-rows N"
+        )
+        raise TooManyBadRows(f"{self._setting}: {path}:{line}: {problem}. {remedy}")
 
 
 def plain_texts(lines: Iterator[str], *, per_line: bool) -> Iterator[str]:
@@ -138,7 +163,9 @@ class _JsonScanner:
     """Decodes one value at a time from a stream of text."""
 
     def __init__(self, blocks: Iterator[str]) -> None:
-        self._blocks, self._buffer, self._position = blocks, "", 0
+        self._blocks = blocks
+        self._buffer = ""
+        self._position = 0
         self.line = 1
 
     def peek(self) -> str:
@@ -283,32 +310,3 @@ class _RowLines(Iterator[str]):
         """End the row after its first line, and feed the others again."""
         self._returned += reversed(self.row[1:])
         del self.row[1:]
-
-
-# JOINED bad_rows
-# Skip and list a limited number of malformed rows.
-
-
-class TooManyBadRows(UserError):
-    """The input has more malformed rows than ``--max-bad-rows``."""
-
-
-class BadRows:
-    """Counts the malformed rows of all files of a corpus. ``report`` receives one message for each."""
-
-    def __init__(self, setting: str, limit: int = 0, report: Callable[[str], None] = lambda _: None) -> None:
-        self._setting, self.limit, self._report = setting, limit, report
-        self.count = 0
-
-    def add(self, path: Path, line: int, problem: str) -> None:
-        """Record a row by its line, or its number in a table. Raises TooManyBadRows."""
-        self.count += 1
-        if self.count <= self.limit:
-            self._report(f"skipped {path}:{line}: {problem}")
-            return
-        remedy = (
-            f"More than {self.limit} row(s) are malformed; correct them or raise --max-bad-rows"
-            if self.limit
-            else "To skip such rows, run `data prepare` with --max-bad-rows N"
-        )
-        raise TooManyBadRows(f"{self._setting}: {path}:{line}: {problem}. {remedy}")

@@ -1,4 +1,4 @@
-"""Locate and hash a corpus's input files, and read them in bounded batches."""
+"""The input files of a corpus: locate and hash them, divide them into chunks, and compare them with a manifest."""
 
 import glob
 import os
@@ -25,10 +25,10 @@ from torchtitan_diloco.data.stamp import source_stamp
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.util.files import is_pattern
 
-# JOINED inputs
-# Expand folders, glob patterns and Hugging Face dataset names into files.
+BATCH_CHARACTERS = 1 << 20
+BATCH_DOCUMENTS = 4096
 
-DATASET_PREFIX = "hf:"
+_DATASET_PREFIX = "hf:"
 _HIDDEN = re.compile(r"\..*|__MACOSX|__pycache__", re.IGNORECASE)
 METADATA = re.compile(
     r"_SUCCESS|_(common_)?metadata|(README|LICEN[CS]E)(\.\w+)?|dataset_infos?\.json", re.IGNORECASE
@@ -50,132 +50,9 @@ _EVALUATION = re.compile(
 )
 """Marks an evaluation split among files that name no split, as in NAME.val.jsonl. It must end a part of the path."""
 
-
-def is_dataset_name(given: str | Path) -> bool:
-    return str(given).startswith(DATASET_PREFIX) and not os.path.exists(given)
-
-
-def matches(pattern: str | Path) -> list[Path]:
-    """Return the files that match, and the folders unless ``**`` already covers their files, in name order."""
-    found = sorted({Path(name) for name in glob.glob(os.path.expanduser(pattern), recursive=True)})
-    return [path for path in found if not ("**" in str(pattern) and path.is_dir())]
-
-
-def is_saved_dataset(folder: Path) -> bool:
-    """Return whether ``Dataset.save_to_disk`` wrote the folder. Its Arrow files identify a damaged one."""
-    state = folder / "state.json"
-    return state.is_file() and (any(folder.glob("*.arrow")) or b'"_data_files"' in state.read_bytes())
-
-
-def is_skipped(file: Path, whole: bool) -> bool:
-    """Return whether a folder or a glob pattern leaves out this file, because it holds no plain text."""
-    if not file.is_file() or format_suffix(file) in (".txt", ".md"):
-        return False
-    if _MEDIA.fullmatch(file.suffix):
-        return True
-    return whole and (file.suffix.lower() in _ATTACHMENTS or is_binary_file(file))
-
-
-def folder_files(
-    folder: Path,
-    setting: str,
-    is_prepared: bool = False,
-    whole: bool = False,
-    skipped: list[Path] | None = None,
-) -> list[Path]:
-    """Return the shards below ``folder`` in name order. Raises UserError unless they form one dataset.
-
-    Args:
-        is_prepared: An earlier release has accepted the folder for a corpus that runs still need.
-        whole: Each file is a document, as in a folder of notes or code. Its type is then free, and a README counts.
-        skipped: Receives the pictures and other files without text.
-    """
-    files = _files_below(folder, setting, is_prepared, whole, [] if skipped is None else skipped)
-    names = [file.relative_to(folder) for file in files if not METADATA.fullmatch(file.name)]
-    if is_saved_dataset(folder):
-        return files
-    if whole and not _SPLIT_SUFFIXES.issuperset(map(format_suffix, names)):
-        names = _paired_splits(names)
-    kinds = {re.sub(r".*\d$", "", format_suffix(name)): name for name in names}  # a number is no extension
-    splits = {split == "train": name for name in names for split in _SPLIT.findall(str(name))[:1]}
-    if len(splits) < 2 and not is_prepared:
-        plain = without_topics([str(name) for name in names])
-        splits = {not _EVALUATION.search(text): name for text, name in zip(plain, names, strict=True)}
-    for what, examples in (
-        ("file types", {} if whole else kinds),
-        ("training and evaluation splits", splits),
-    ):
-        if len(examples) > 1:
-            raise UserError(
-                f"{setting}: {folder} mixes {what} ({', '.join(map(str, examples.values()))}); "
-                "select files with a quoted glob pattern"
-                + ", or give --format file for notes or code"
-                * (examples is kinds)
-            )
-    return files
-
-
-def _paired_splits(names: Sequence[Path]) -> list[Path]:
-    """Return a training and an evaluation text whose paths agree up to the split's name, or nothing.
-
-    Among notes or code, a single name such as requirements-dev.txt means nothing, and neither do fixtures in tests/.
-    """
-    by_prefix: dict[str, dict[bool, Path]] = {}
-    for name in names:
-        found = _SPLIT.search(str(name))
-        if found and format_suffix(name) in _TEXT_SUFFIXES and "tests" not in name.parts:
-            pair = by_prefix.setdefault(str(name)[: found.start()], {})
-            pair[found[0] == "train"] = name
-            if len(pair) == 2:
-                return list(pair.values())
-    return []
-
-
-def _files_below(
-    folder: Path, setting: str, is_prepared: bool, whole: bool, skipped: list[Path]
-) -> list[Path]:
-    if is_saved_dataset(folder):
-        return datasets_files(folder, setting)
-    if (folder / "dataset_dict.json").exists():
-        raise UserError(f"{setting}: {folder} holds a DatasetDict; give the sub-folder of one split")
-    files = []
-    for entry in sorted(folder.iterdir()):
-        if _HIDDEN.fullmatch(entry.name) or (not whole and METADATA.fullmatch(entry.name)):
-            continue
-        if entry.is_dir():
-            # A dataset's subfolder may hold splits, whatever its own name says.
-            files += (_files_below if whole else folder_files)(entry, setting, is_prepared, whole, skipped)
-        elif is_skipped(entry, whole):
-            skipped.append(entry)
-        else:
-            files.append(entry)
-    return files
-
-
-def skipped_note(skipped: Sequence[Path]) -> str:
-    kinds = ", ".join(sorted({path.suffix.lower() or "other" for path in skipped}))
-    return f"note: skipped {len(skipped)} file(s) without plain text ({kinds}), such as {skipped[0]}"
-
-
-def dataset_files(given: str, setting: str) -> list[Path]:
-    """Load ``hf:NAME[:CONFIG[:SPLIT]]`` into the ``datasets`` cache and return its Arrow files."""
-    # A slice such as train[:1%] is not accepted, since the cache files hold the whole split.
-    spec = re.fullmatch(r"([^:]+)(?::([^:]*)(?::([\w.]+))?)?", given.removeprefix(DATASET_PREFIX))
-    if not spec:
-        raise UserError(f"{setting}: {given} is not of the form hf:NAME[:CONFIG[:SPLIT]]")
-    from datasets import load_dataset
-
-    try:
-        dataset = load_dataset(spec[1], spec[2] or None, split=spec[3] or "train")
-    except Exception as error:  # datasets, the hub client and the file readers share no exception class
-        raise UserError(f"{setting}: cannot load the dataset {given}: {error.__cause__ or error}") from error
-    return [Path(file["filename"]) for file in dataset.cache_files]
-
-
-# JOINED sources
-
-BATCH_CHARACTERS = 1 << 20
-BATCH_DOCUMENTS = 4096
+CHUNK_BYTES = 16 << 20
+_LINE_END = re.compile(rb"\n")
+_BLANK_LINE = re.compile(rb"\n[ \t\r]*\n")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -279,17 +156,17 @@ def named_files(
     whole: bool = False,
     skipped: list[Path] | None = None,
 ) -> Iterator[tuple[str, Path]]:
-    """Yield (name in the manifest, path) of every file. Raises UserError for an input that stands for no files.
+    """Expand folders, glob patterns and Hugging Face dataset names, and yield (name in the manifest, path) of every file.
 
-    See `folder_files` for the other arguments.
+    See `_folder_files` for the other arguments. Raises UserError for an input that stands for no files.
     """
     skipped = [] if skipped is None else skipped
-    listed = partial(folder_files, setting=setting, is_prepared=is_prepared, whole=whole, skipped=skipped)
+    listed = partial(_folder_files, setting=setting, is_prepared=is_prepared, whole=whole, skipped=skipped)
     for given in inputs:
         try:
             files = _expand(given, setting, listed)
             if is_pattern(given):
-                without_text = {file for _, file in files if is_skipped(file, whole)}
+                without_text = {file for _, file in files if _is_skipped(file, whole)}
                 skipped += sorted(without_text)
                 files = [(name, file) for name, file in files if file not in without_text]
         except OSError as error:
@@ -301,11 +178,11 @@ def named_files(
 
 def _expand(given: str | Path, setting: str, listed: Callable[[Path], list[Path]]) -> list[tuple[str, Path]]:
     if is_dataset_name(given):
-        return [(f"{given}/{file.name}", file) for file in dataset_files(str(given), setting)]
+        return [(f"{given}/{file.name}", file) for file in _hub_dataset_files(str(given), setting)]
     if is_pattern(given):
         return [
             named
-            for match in matches(given)
+            for match in glob_matches(given)
             if match != Path(given)
             for named in _expand(match, setting, listed)
         ]
@@ -313,20 +190,131 @@ def _expand(given: str | Path, setting: str, listed: Callable[[Path], list[Path]
     if path.is_dir():
         files = listed(path)
         return [(f"{path.name}/{os.path.relpath(file, path)}", file) for file in files]
-    return [(source_name(given), path)]
+    return [(_source_name(given), path)]
 
 
-def source_name(given: str | Path) -> str:
+def _source_name(given: str | Path) -> str:
     """Return the name used in the manifest: ``bundled:NAME`` and ``hf:NAME`` unchanged, or a file's base name."""
     return str(given) if str(given).startswith(assets.PREFIX) or is_dataset_name(given) else Path(given).name
 
 
-# JOINED chunks
-# Split input files into chunks of whole documents for parallel, resumable processing.
+def is_dataset_name(given: str | Path) -> bool:
+    return str(given).startswith(_DATASET_PREFIX) and not os.path.exists(given)
 
-CHUNK_BYTES = 16 << 20
-_LINE_END = re.compile(rb"\n")
-_BLANK_LINE = re.compile(rb"\n[ \t\r]*\n")
+
+def glob_matches(pattern: str | Path) -> list[Path]:
+    """Return the files that match, and the folders unless ``**`` already covers their files, in name order."""
+    found = sorted({Path(name) for name in glob.glob(os.path.expanduser(pattern), recursive=True)})
+    return [path for path in found if not ("**" in str(pattern) and path.is_dir())]
+
+
+def is_saved_dataset(folder: Path) -> bool:
+    """Return whether ``Dataset.save_to_disk`` wrote the folder. Its Arrow files identify a damaged one."""
+    state = folder / "state.json"
+    return state.is_file() and (any(folder.glob("*.arrow")) or b'"_data_files"' in state.read_bytes())
+
+
+def _is_skipped(file: Path, whole: bool) -> bool:
+    """Return whether a folder or a glob pattern leaves out this file, because it holds no plain text."""
+    if not file.is_file() or format_suffix(file) in (".txt", ".md"):
+        return False
+    if _MEDIA.fullmatch(file.suffix):
+        return True
+    return whole and (file.suffix.lower() in _ATTACHMENTS or is_binary_file(file))
+
+
+def _folder_files(
+    folder: Path,
+    setting: str,
+    is_prepared: bool = False,
+    whole: bool = False,
+    skipped: list[Path] | None = None,
+) -> list[Path]:
+    """Return the shards below ``folder`` in name order. Raises UserError unless they form one dataset.
+
+    Args:
+        is_prepared: An earlier release has accepted the folder for a corpus that runs still need.
+        whole: Each file is a document, as in a folder of notes or code. Its type is then free, and a README counts.
+        skipped: Receives the pictures and other files without text.
+    """
+    files = _files_below(folder, setting, is_prepared, whole, [] if skipped is None else skipped)
+    names = [file.relative_to(folder) for file in files if not METADATA.fullmatch(file.name)]
+    if is_saved_dataset(folder):
+        return files
+    if whole and not _SPLIT_SUFFIXES.issuperset(map(format_suffix, names)):
+        names = _paired_splits(names)
+    kinds = {re.sub(r".*\d$", "", format_suffix(name)): name for name in names}  # a number is no extension
+    splits = {split == "train": name for name in names for split in _SPLIT.findall(str(name))[:1]}
+    if len(splits) < 2 and not is_prepared:
+        plain = without_topics([str(name) for name in names])
+        splits = {not _EVALUATION.search(text): name for text, name in zip(plain, names, strict=True)}
+    for what, examples, alternative in (
+        ("file types", {} if whole else kinds, ", or give --format file for notes or code"),
+        ("training and evaluation splits", splits, ""),
+    ):
+        if len(examples) > 1:
+            raise UserError(
+                f"{setting}: {folder} mixes {what} ({', '.join(map(str, examples.values()))}); "
+                f"select files with a quoted glob pattern{alternative}"
+            )
+    return files
+
+
+def _paired_splits(names: Sequence[Path]) -> list[Path]:
+    """Return a training and an evaluation text whose paths agree up to the split's name, or nothing.
+
+    Among notes or code, a single name such as requirements-dev.txt means nothing, and neither do fixtures in tests/.
+    """
+    by_prefix: dict[str, dict[bool, Path]] = {}
+    for name in names:
+        found = _SPLIT.search(str(name))
+        if found and format_suffix(name) in _TEXT_SUFFIXES and "tests" not in name.parts:
+            pair = by_prefix.setdefault(str(name)[: found.start()], {})
+            pair[found[0] == "train"] = name
+            if len(pair) == 2:
+                return list(pair.values())
+    return []
+
+
+def _files_below(
+    folder: Path, setting: str, is_prepared: bool, whole: bool, skipped: list[Path]
+) -> list[Path]:
+    if is_saved_dataset(folder):
+        return datasets_files(folder, setting)
+    if (folder / "dataset_dict.json").exists():
+        raise UserError(f"{setting}: {folder} holds a DatasetDict; give the sub-folder of one split")
+    files = []
+    for entry in sorted(folder.iterdir()):
+        if _HIDDEN.fullmatch(entry.name) or (not whole and METADATA.fullmatch(entry.name)):
+            continue
+        if entry.is_dir():
+            # A dataset's subfolder may hold splits, whatever its own name says.
+            files += (_files_below if whole else _folder_files)(entry, setting, is_prepared, whole, skipped)
+        elif _is_skipped(entry, whole):
+            skipped.append(entry)
+        else:
+            files.append(entry)
+    return files
+
+
+def skipped_note(skipped: Sequence[Path]) -> str:
+    kinds = ", ".join(sorted({path.suffix.lower() or "other" for path in skipped}))
+    return f"note: skipped {len(skipped)} file(s) without plain text ({kinds}), such as {skipped[0]}"
+
+
+def _hub_dataset_files(given: str, setting: str) -> list[Path]:
+    """Load ``hf:NAME[:CONFIG[:SPLIT]]`` into the ``datasets`` cache and return its Arrow files."""
+    # A slice such as train[:1%] is not accepted, since the cache files hold the whole split.
+    spec = re.fullmatch(r"([^:]+)(?::([^:]*)(?::([\w.]+))?)?", given.removeprefix(_DATASET_PREFIX))
+    if not spec:
+        raise UserError(f"{setting}: {given} is not of the form hf:NAME[:CONFIG[:SPLIT]]")
+    from datasets import load_dataset
+
+    try:
+        dataset = load_dataset(spec[1], spec[2] or None, split=spec[3] or "train")
+    except Exception as error:  # datasets, the hub client and the file readers share no exception class
+        raise UserError(f"{setting}: cannot load the dataset {given}: {error.__cause__ or error}") from error
+    return [Path(file["filename"]) for file in dataset.cache_files]
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,7 +327,7 @@ class Chunk:
 
 
 def cut(sources: Sources, chunk_bytes: int = CHUNK_BYTES) -> list[Chunk]:
-    """All documents of all files, in order, in chunks of about ``chunk_bytes``.
+    """Split all files, in order, into chunks of whole documents and about ``chunk_bytes``, for parallel, resumable work.
 
     Compressed files, JSON arrays, CSV and Arrow are read from the start, so each file is one chunk.
     """
@@ -381,21 +369,20 @@ def _cut_parquet(path: Path, size: int, chunk_bytes: int) -> Iterator[Chunk]:
     except (pa.ArrowException, OSError):
         yield Chunk(path, None, size)  # the reader reports the error
         return
-    begin, weight, stored = 0, 0, max(1, sum(groups))
+    begin = 0
+    weight = 0
+    stored = max(1, sum(groups))
     for number, group in enumerate(groups, 1):
         weight += group
         if weight >= chunk_bytes or number == len(groups):
             yield Chunk(path, (begin, number), size * weight // stored)
-            begin, weight = number, 0
+            begin = number
+            weight = 0
 
 
 def workers_for(chunks: list[Chunk], jobs: int | None) -> int:
     """Processes to use: ``jobs``, or as many as this process has cores, but not more than there are chunks."""
     return max(1, min(jobs or len(os.sched_getaffinity(0)), len(chunks)))
-
-
-# JOINED compatibility
-# Check that a prepared corpus matches the requested sequence length, tokenizer and source files.
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -448,15 +435,14 @@ def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str) -
 
 def _is_same_source(manifest: Manifest, corpus: Path, prepare_from: str) -> bool:
     place = assets.resolve(prepare_from)
-    if not place.exists() and not matches(place):
-        name = source_name(prepare_from)  # for a folder, the manifest lists its files
+    if not place.exists() and not glob_matches(place):
+        name = _source_name(prepare_from)  # for a folder, the manifest lists its files
         return all(
             f"{record.name}/".startswith(f"{name}/") or fnmatchcase(record.name.partition("/")[0], name)
             for record in manifest.sources
         )
-    given = list(
-        named_files([prepare_from], Settings().input, is_prepared=True, whole=manifest.input_format == "file")
-    )
+    whole = manifest.input_format == "file"
+    given = list(named_files([prepare_from], Settings().input, is_prepared=True, whole=whole))
     sizes = [(name, file.stat().st_size if file.exists() else -1) for name, file in given]
     if sizes != [(record.name, record.bytes) for record in manifest.sources]:
         return False

@@ -1,4 +1,4 @@
-"""Writes packed rows as a Hugging Face ``datasets`` folder (Arrow streams) and hashes their contents.
+"""Write packed rows as a Hugging Face ``datasets`` folder (Arrow streams), hash them, and resume after an interruption.
 
 ``datasets.load_from_disk`` opens the folder: columns ``tokens`` (fixed-size list of seq_len + 1) and
 ``starts`` (list). The files are written with pyarrow itself, as ``datasets`` puts random fingerprints into
@@ -23,17 +23,14 @@ from torchtitan_diloco.data.preparing.packing import Block, Packer, Tokens
 from torchtitan_diloco.data.preparing.parts import Parts
 from torchtitan_diloco.util.files import process_name, write_whole
 
-# JOINED writer
-
 BLOCK_BYTES = 4 << 20
 """Size of a record batch, thus memory of the writer."""
 MAX_SEQ_LEN = (1 << 31) - 2
 """Arrow counts the tokens of a row, one more than seq_len, in 32 bits."""
 SHARD_BYTES = 1 << 30
 """Size after which the next file begins."""
-_END_OF_STREAM = (
-    b"\xff\xff\xff\xff\0\0\0\0"  # written here, because pyarrow's writer cannot append to a stream
-)
+_END_OF_STREAM = b"\xff\xff\xff\xff\0\0\0\0"
+"""Written here, because pyarrow's writer cannot append to a stream."""
 
 
 def rows_per_block(seq_len: int, dtype: npt.DTypeLike) -> int:
@@ -49,7 +46,8 @@ class CorpusWriter:
     """
 
     def __init__(self, folder: Path, seq_len: int, dtype: npt.DTypeLike) -> None:
-        self._folder, self._dtype = folder, np.dtype(dtype)
+        self._folder = folder
+        self._dtype = np.dtype(dtype)
         self._hash = hashlib.sha256()
         tokens = pa.list_(pa.from_numpy_dtype(self._dtype), seq_len + 1)
         self._schema = pa.schema([pa.field("tokens", tokens), pa.field("starts", pa.list_(pa.uint32()))])
@@ -87,7 +85,7 @@ class CorpusWriter:
                 kept = blocks
                 files = number + 1
                 length = end
-        self._names = [_name(number) for number in range(files)]
+        self._names = [_shard_name(number) for number in range(files)]
         for name in {file.name for file in self._folder.iterdir()} - {*self._names}:
             (self._folder / name).unlink()
         if kept:
@@ -99,9 +97,9 @@ class CorpusWriter:
 
     def _stored_blocks(self) -> Iterator[tuple[int, int, Block]]:
         """Yield each block with the number of its file and its end there, up to the first damage."""
-        with suppress(FileNotFoundError):
+        with suppress(FileNotFoundError):  # after the last file
             for number in count():
-                with pa.OSFile(str(self._folder / _name(number))) as file:
+                with pa.OSFile(str(self._folder / _shard_name(number))) as file:
                     end = 0
                     try:
                         for batch in pa.ipc.open_stream(file):
@@ -117,7 +115,7 @@ class CorpusWriter:
                     if file.read_at(len(_END_OF_STREAM) + 1, end) != _END_OF_STREAM:
                         return
 
-    def _update(self, hashed: Any, block: Block) -> None:
+    def _update(self, hashed: "hashlib._Hash", block: Block) -> None:
         for array, kind in zip(block, (self._dtype, np.int32, np.uint32), strict=True):
             hashed.update(np.ascontiguousarray(array, dtype=np.dtype(kind).newbyteorder("<")).data)
 
@@ -130,7 +128,7 @@ class CorpusWriter:
             pa.ListArray.from_arrays(pa.array(block.start_offsets), pa.array(block.start_columns)),
         ]
         if self._shard is None:
-            self._names.append(_name(len(self._names)))
+            self._names.append(_shard_name(len(self._names)))
             self._shard = open(self._folder / self._names[-1], "wb")  # noqa: SIM115 - closed with the shard
             self._shard.write(self._schema.serialize())
         self._shard.write(pa.record_batch(columns, schema=self._schema).serialize())
@@ -161,25 +159,8 @@ class CorpusWriter:
                 file.write(_END_OF_STREAM)
 
 
-def _name(number: int) -> str:
+def _shard_name(number: int) -> str:
     return f"data-{number:05d}.arrow"
-
-
-# JOINED assembly
-# Pack tokenised parts into a corpus so that an interruption loses little, and no token is on the disk twice for long.
-#
-# A journal notes the counts at the end of each chunk. A part is deleted once all its tokens are in written blocks. The next
-# attempt keeps the blocks that come from unchanged chunks, and continues in the chunk in which they end.
-
-
-class _Mark(msgspec.Struct):
-    """The totals at the end of a chunk, and the writer's hash of the blocks that were full by then."""
-
-    part: str = ""
-    inputs: int = 0
-    documents: int = 0
-    skipped: int = 0
-    sha256: str = ""
 
 
 def claim_output(work: Path) -> Path:
@@ -194,8 +175,22 @@ def claim_output(work: Path) -> Path:
     return folder
 
 
+class _Mark(msgspec.Struct):
+    """The totals at the end of a chunk, and the writer's hash of the blocks that were full by then."""
+
+    part: str = ""
+    inputs: int = 0
+    documents: int = 0
+    skipped: int = 0
+    sha256: str = ""
+
+
 class Assembly:
-    """Moves ``packer`` and ``writer`` to where the ``journal`` says an earlier attempt ended. Raises OSError.
+    """Packs tokenised parts so that an interruption loses little, and no token is on the disk twice for long.
+
+    The ``journal`` notes the counts at the end of each chunk. A part is deleted once all its tokens are in written blocks.
+    The constructor keeps an earlier attempt's blocks that come from unchanged chunks, and moves ``packer`` and ``writer``
+    to the chunk in which they end. It raises OSError.
 
     Attributes:
         packed: The number of chunks whose tokens are all in the writer's files.
@@ -207,7 +202,7 @@ class Assembly:
         self._packer = packer
         self._writer = writer
         self._marks = list(self._valid_marks())
-        write_whole(journal, map(_line, self._marks))
+        write_whole(journal, map(_journal_line, self._marks))
         blocks = writer.resume({mark.inputs // packer.block_inputs: mark.sha256 for mark in self._marks})
         self.packed = 0
         self._discard_parts(blocks * packer.block_inputs, len(self._marks))
@@ -220,6 +215,7 @@ class Assembly:
         return self._parts.documents(workers, self.packed, self._note)
 
     def _valid_marks(self) -> Iterator[_Mark]:
+        # A first attempt has no journal, and a kill may tear its last line.
         with suppress(FileNotFoundError, ValueError), open(self._journal, "rb") as file:
             for name, line in zip(self._parts.names, file, strict=False):
                 mark = msgspec.json.decode(line, type=_Mark)
@@ -237,7 +233,7 @@ class Assembly:
             self._marks.append(mark)
             # Nothing is synced: what a crash of the machine loses fails the hash, and is tokenised again.
             with open(self._journal, "ab") as file:
-                file.write(_line(mark))
+                file.write(_journal_line(mark))
         self._discard_parts(packer.inputs - packer.pending, number + 1)
 
     def _discard_parts(self, written: int, stop: int) -> None:
@@ -247,5 +243,5 @@ class Assembly:
             self.packed += 1
 
 
-def _line(mark: _Mark) -> bytes:
+def _journal_line(mark: _Mark) -> bytes:
     return msgspec.json.encode(mark) + b"\n"

@@ -1,4 +1,7 @@
-"""Where a branch continues in its sources, and the warnings that commands print before it starts."""
+"""What a branch takes over from the data of its run, and the warnings that commands print before it starts.
+
+The branch's sources, sequence length and sample order may all differ from the run's.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,9 +36,6 @@ from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, former_na
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.model_record import LONGEST_SEQUENCE
 
-# JOINED carry_over
-# Carry a run's stream positions over to a branch, whose sources, sequence length or sample order may differ.
-
 
 @dataclass(frozen=True, slots=True)
 class SampleOrder:
@@ -59,7 +59,7 @@ def described(path: str, samples: int) -> dict[str, Any]:
 
 def text_identity(path: str) -> str:
     """Identify a corpus's tokens, whatever sequence length they are cut to; "" if it is unreadable. Reads only headers."""
-    with suppress(UserError):
+    with suppress(UserError):  # opening the source reports it
         if is_divided(path):
             return f"divided {load_division(path).digest[:16]} {text_identity(typical_part(path))}"
         if is_token_source(path):
@@ -147,7 +147,8 @@ def carry_over(
 
 def _frontier(positions: Mapping[int, int], samples: int, shards: int) -> int:
     """Return the place after the furthest sample that was read, counted over the epochs of the whole source."""
-    shards, places = min(shards, samples), []
+    shards = min(shards, samples)
+    places = []
     for shard, position in positions.items():
         epoch, within = divmod(position - 1, shard_size(samples, shards, shard))
         places.append(epoch * samples + within * shards + shard + 1)
@@ -156,36 +157,32 @@ def _frontier(positions: Mapping[int, int], samples: int, shards: int) -> int:
 
 def _positions(source: str, place: int, samples: int, shards: int) -> dict[str, int]:
     """Return the stream positions at which exactly the samples before ``place`` have been read."""
-    shards, (epochs, rest) = min(shards, samples), divmod(place, samples)
+    shards = min(shards, samples)
+    epochs, rest = divmod(place, samples)
     return {
         stream(source, shard): epochs * shard_size(samples, shards, shard) + shard_size(rest, shards, shard)
         for shard in range(shards)
     }
 
 
-# JOINED branches
-
-
 def branch_positions(point: BranchPoint, order: SampleOrder, keep: bool) -> tuple[dict[str, int], list[str]]:
     """Return the positions from which a branch with ``order`` reads, and warnings. Without ``keep`` it starts at 0."""
     stored = point.positions()
     if stored is None:
-        return {}, [
-            Finding(
-                "the checkpoint has no position in [[data.sources]], so they are read from the beginning",
-                "use other data to avoid repeats",
-            )
-        ] * keep
+        warning = Finding(
+            "the checkpoint has no position in [[data.sources]], so they are read from the beginning",
+            "use other data to avoid repeats",
+        )
+        return {}, [warning] if keep else []
     positions, warnings = carry_over(stored[0], SampleOrder(**stored[1]), order)
     if keep:
         return positions, warnings
     repeated = [s["path"] for name, s in order.sources.items() if any(n.startswith(name) for n in positions)]
-    return {}, [
-        Finding(
-            f"the earlier run has read from {', '.join(repeated)}, and this run starts at the beginning",
-            "set checkpoint.initial_load_model_only = false to continue from the earlier run's data position",
-        )
-    ] * bool(repeated)
+    warning = Finding(
+        f"the earlier run has read from {', '.join(repeated)}, and this run starts at the beginning",
+        "set checkpoint.initial_load_model_only = false to continue from the earlier run's data position",
+    )
+    return {}, [warning] if repeated else []
 
 
 def branch_warnings(views: Sequence[RunConfig]) -> list[str]:
@@ -207,11 +204,9 @@ def branch_warnings(views: Sequence[RunConfig]) -> list[str]:
 def _island_warnings(config: RunConfig) -> Iterator[str]:
     checkpoint = config.checkpoint
     path = checkpoint.initial_load_path
-    if (
-        not path
-        or checkpoint.initial_load_in_hf
-        or not any(Path(path, name).exists() for name in (".metadata", StepPaths.description))
-    ):
+    if not path or checkpoint.initial_load_in_hf:
+        return
+    if not any(Path(path, name).exists() for name in (".metadata", StepPaths.description)):
         return
     point = BranchPoint.read(Path(path))
     yield from point.warnings()
@@ -244,7 +239,7 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
     placement = held_out_placement(config)
     retired = retired_sources(config)
     for source, weight in zip(config.data.sources, estimated_weights(config), strict=True):
-        with suppress(UserError, OSError):
+        with suppress(UserError, OSError):  # the source may exist only at the island's site
             if source.path in retired or is_verified(source.path):
                 whole = reopen(
                     replace(source, prepare_from="", share=""),
@@ -258,12 +253,11 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
     return sources
 
 
-# JOINED context_length
-# Find the longest sequences that a model has been trained on, through its resumes and branches.
-
-
 def longest_sequence(config: RunConfig) -> int | None:
-    """Return that length in tokens, including this job's. It is None if the weights have an unrecorded history."""
+    """Return the longest sequence in tokens that the model has trained on, through its resumes, branches and this job.
+
+    It is None if the weights have an unrecorded history.
+    """
     for settings in chain(saved_settings(config), origin_settings(config)):
         earlier = settings.get(LONGEST_SEQUENCE)
         return max(earlier, config.training.seq_len) if earlier else None

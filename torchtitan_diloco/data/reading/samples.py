@@ -1,4 +1,4 @@
-"""Verify and open the corpus of a ``[[data.sources]]`` table, in any supported format."""
+"""Verify and open the corpora of an island's ``[[data.sources]]``, in any supported format, as its run knows them."""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -28,10 +28,19 @@ from torchtitan_diloco.store.folder import IslandPaths, RunPaths, StepPaths
 from torchtitan_diloco.store.migrations.settings import resolved_choices
 from torchtitan_diloco.store.model_record import ModelRecord
 
-# JOINED samples
-
 Identities = Mapping[str, Mapping[str, Any]]
 """The path of each source of a run -> its ``digest`` and its number of ``sequences``."""
+
+CORPORA = "corpora"
+"""The key of the `Identities` in the settings of a model record. Records from before 0.6.0 lack it."""
+_ORIGIN_SETTING = "checkpoint.initial_load_path"
+
+Placement = Literal["blocks", "end"]
+"""``data.held_out_from``, which loading a file never leaves at "auto"."""
+Settings = Mapping[str, Any]
+
+_kept: dict[tuple[str, str], Samples] = {}
+"""The sources of `keep_open`, by absolute path and digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,113 +60,6 @@ class Retired:
             f"data.sources.path: {self.path} is missing or has changed, but this island still has to read it; restore "
             "it, or give it the weight 0 with `amend --weights` too"
         )
-
-
-_kept: dict[tuple[str, str], Samples] = {}
-
-
-def keep_open(opened: Mapping[str, Samples]) -> None:
-    """Let `reopen` return these sources, by path, instead of any earlier ones. Opening one costs a ``stat`` per file."""
-    _kept.clear()
-    _kept.update({(os.path.abspath(path), samples.digest): samples for path, samples in opened.items()})
-
-
-def reopen(source: DataSource, tokenizer_dir: str | Path, seq_len: int, known: Identities) -> Samples:
-    """Like `open_samples`, for a run that has opened the ``known`` sources before. It may return `Retired`."""
-    if (identity := known.get(source.path)) is None:
-        return open_samples(source, tokenizer_dir, seq_len)
-    if (samples := _kept.get((os.path.abspath(source.path), identity["digest"]))) is not None:
-        return samples
-    if source.weight:
-        return open_samples(source, tokenizer_dir, seq_len)
-    with suppress(UserError):
-        samples = open_samples(replace(source, prepare_from=""), tokenizer_dir, seq_len)
-        if samples.digest == identity["digest"]:
-            return samples
-    return Retired(source.path, identity["digest"], identity["sequences"])
-
-
-def is_verified(path: str | Path) -> bool:
-    """Return whether a job can use the corpus without reading all of it. Raises UserError if files are missing.
-
-    Of a divided corpus, this covers the common part.
-    """
-    path = typical_part(str(path))
-    return TokenSource(path).is_verified() if is_token_source(path) else has_stamp(Path(path))
-
-
-def source_digest(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> str:
-    """Digest of a source, which is prepared and checked first where that has not been done.
-
-    Raises UserError when it is absent, damaged, or was made for another tokenizer or sequence length.
-    """
-    if source.share or is_divided(source.path):
-        return _open_divided(source, tokenizer_dir, seq_len).digest
-    if reads_token_files(source):
-        return _open_tokens(source, tokenizer_dir, seq_len).digest
-    ensure_prepared(
-        source.path,
-        source.prepare_from,
-        tokenizer_dir,
-        seq_len,
-        text_key=source.text_key,
-        input_format=source.format,
-        bos=source.bos,
-    )
-    return verify_once(source.path).digest
-
-
-def open_samples(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> Samples:
-    """The samples of a source, which is prepared and checked first. Raises UserError as ``source_digest`` does."""
-    if source.share or is_divided(source.path):
-        return _open_divided(source, tokenizer_dir, seq_len)
-    if reads_token_files(source):
-        corpus = _open_tokens(source, tokenizer_dir, seq_len)
-        if len(corpus) == 0:
-            raise UserError(
-                f"data.sources.path: {source.path} has {corpus.tokens} tokens, fewer than one sequence of "
-                f"training.seq_len {seq_len}"
-            )
-        return corpus
-    source_digest(source, tokenizer_dir, seq_len)
-    return open_corpus(Path(source.path))
-
-
-def _open_divided(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> DividedCorpus:
-    """Without a share, only the common part is opened, which is enough for the identity and the held-out text."""
-    parts = {
-        number: open_samples(DataSource(path=str(folder)), tokenizer_dir, seq_len)
-        for number, folder in checked_parts(source.path, source.share, scan=True).items()
-    }
-    return DividedCorpus(source.path, load_division(source.path), parts)
-
-
-def _open_tokens(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> TokenCorpus:
-    if source.prepare_from:
-        raise UserError(
-            f"data.sources.prepare_from: {source.path} names token files, which are used as they are; remove the "
-            "setting, or give a new folder as path"
-        )
-    return open_token_corpus(source.path, tokenizer_dir, seq_len)
-
-
-def require_embeddings(samples: Samples, path: str, *, size: int, written: bool) -> None:
-    """Like `require_vocabulary` for an opened source. Of token files, the one with the largest id is named."""
-    if isinstance(samples, TokenCorpus):
-        path = str(max(samples.files, key=lambda file: file.largest).path)
-    require_vocabulary(path=path, needed=samples.vocab_size, size=size, written=written)
-
-
-# JOINED run_sources
-# Open an island's sources as its run knows them, without the retired ones.
-
-CORPORA = "corpora"
-"""The key of the `Identities` in the settings of a model record. Records from before 0.6.0 lack it."""
-_ORIGIN = "checkpoint.initial_load_path"
-
-Placement = Literal["blocks", "end"]
-"""``data.held_out_from``, which loading a file never leaves at "auto"."""
-Settings = Mapping[str, Any]
 
 
 def open_sources(config: RunConfig) -> dict[str, Samples]:
@@ -197,15 +99,109 @@ def _retirement_hint(config: RunConfig, source: DataSource) -> str:
     return ""
 
 
-def identities(opened: Mapping[str, Samples]) -> dict[str, Any]:
+def keep_open(opened: Mapping[str, Samples]) -> None:
+    """Let `reopen` return these sources, by path, instead of any earlier ones. Opening one costs a ``stat`` per file."""
+    _kept.clear()
+    _kept.update({(os.path.abspath(path), samples.digest): samples for path, samples in opened.items()})
+
+
+def reopen(source: DataSource, tokenizer_dir: str | Path, seq_len: int, known: Identities) -> Samples:
+    """Like `open_samples`, for a run that has opened the ``known`` sources before. It may return `Retired`."""
+    if (identity := known.get(source.path)) is None:
+        return open_samples(source, tokenizer_dir, seq_len)
+    if (samples := _kept.get((os.path.abspath(source.path), identity["digest"]))) is not None:
+        return samples
+    if source.weight:
+        return open_samples(source, tokenizer_dir, seq_len)
+    with suppress(UserError):  # a source of weight 0 may be gone
+        samples = open_samples(replace(source, prepare_from=""), tokenizer_dir, seq_len)
+        if samples.digest == identity["digest"]:
+            return samples
+    return Retired(source.path, identity["digest"], identity["sequences"])
+
+
+def open_samples(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> Samples:
+    """The samples of a source, which is prepared and checked first. Raises UserError as ``source_digest`` does."""
+    if source.share or is_divided(source.path):
+        return _open_divided(source, tokenizer_dir, seq_len)
+    if reads_token_files(source):
+        corpus = _open_tokens(source, tokenizer_dir, seq_len)
+        if len(corpus) == 0:
+            raise UserError(
+                f"data.sources.path: {source.path} has {corpus.tokens} tokens, fewer than one sequence of "
+                f"training.seq_len {seq_len}"
+            )
+        return corpus
+    source_digest(source, tokenizer_dir, seq_len)
+    return open_corpus(Path(source.path))
+
+
+def source_digest(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> str:
+    """Digest of a source, which is prepared and checked first where that has not been done.
+
+    Raises UserError when it is absent, damaged, or was made for another tokenizer or sequence length.
+    """
+    if source.share or is_divided(source.path):
+        return _open_divided(source, tokenizer_dir, seq_len).digest
+    if reads_token_files(source):
+        return _open_tokens(source, tokenizer_dir, seq_len).digest
+    ensure_prepared(
+        source.path,
+        source.prepare_from,
+        tokenizer_dir,
+        seq_len,
+        text_key=source.text_key,
+        input_format=source.format,
+        bos=source.bos,
+    )
+    return verify_once(source.path).digest
+
+
+def _open_divided(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> DividedCorpus:
+    """Without a share, only the common part is opened, which is enough for the identity and the held-out text."""
+    parts = {
+        number: open_samples(DataSource(path=str(folder)), tokenizer_dir, seq_len)
+        for number, folder in checked_parts(source.path, source.share, scan=True).items()
+    }
+    return DividedCorpus(source.path, load_division(source.path), parts)
+
+
+def _open_tokens(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> TokenCorpus:
+    if source.prepare_from:
+        raise UserError(
+            f"data.sources.prepare_from: {source.path} names token files, which are used as they are; remove the "
+            "setting, or give a new folder as path"
+        )
+    return open_token_corpus(source.path, tokenizer_dir, seq_len)
+
+
+def is_verified(path: str | Path) -> bool:
+    """Return whether a job can use the corpus without reading all of it. Raises UserError if files are missing.
+
+    Of a divided corpus, this covers the common part.
+    """
+    path = typical_part(str(path))
+    return TokenSource(path).is_verified() if is_token_source(path) else has_stamp(Path(path))
+
+
+def require_embeddings(samples: Samples, path: str, *, size: int, written: bool) -> None:
+    """Like `require_vocabulary` for an opened source. Of token files, the one with the largest id is named."""
+    if isinstance(samples, TokenCorpus):
+        path = str(max(samples.files, key=lambda file: file.largest).path)
+    require_vocabulary(path=path, needed=samples.vocab_size, size=size, written=written)
+
+
+def identities(opened: Mapping[str, Samples]) -> Identities:
     return {path: {"digest": one.digest, "sequences": len(one)} for path, one in opened.items()}
 
 
 def retired_sources(config: RunConfig) -> Identities:
     """Return the sources of weight 0 whose files are not needed, because a checkpoint here identifies them."""
     paths = {source.path for source in config.data.sources if not source.weight}
-    found: dict[str, Any] = {}
-    for settings in (*saved_settings(config), *origin_settings(config)) if paths else ():
+    if not paths:
+        return {}
+    found: dict[str, Mapping[str, Any]] = {}
+    for settings in (*saved_settings(config), *origin_settings(config)):
         if CORPORA in settings and settings["training"]["seq_len"] == config.training.seq_len:
             found = {path: one for path, one in settings[CORPORA].items() if path in paths} | found
     return found
@@ -244,17 +240,20 @@ def saved_settings(config: RunConfig) -> Iterator[Settings]:
 
 
 def _island_folders(config: RunConfig) -> dict[int, Path]:
-    with suppress(OSError, UserError):
+    with suppress(OSError, UserError):  # the run may have no folder on this machine
         return RunPaths(run_folder(config)).island_folders()
     return {}
 
 
 def origin_settings(config: RunConfig) -> Iterator[Settings]:
     """Yield the settings of the run that this one branches from. Only one island may have its checkpoint."""
-    paths = [config.checkpoint.initial_load_path, *(table.settings.get(_ORIGIN) for table in config.islands)]
+    paths = [
+        config.checkpoint.initial_load_path,
+        *(table.settings.get(_ORIGIN_SETTING) for table in config.islands),
+    ]
     for folder in map(Path, filter(None, paths)):
         with suppress(OSError, UserError):  # the island that loads it reports damage
-            if record := ModelRecord.read(folder, {}, _ORIGIN, tokenizer=False):
+            if record := ModelRecord.read(folder, {}, _ORIGIN_SETTING, tokenizer=False):
                 yield record.settings
             elif StepPaths(folder).description.exists():
                 yield {}

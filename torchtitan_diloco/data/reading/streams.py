@@ -1,8 +1,11 @@
-"""Sample addressing: sources are split into shards, each read as an endless stream over epochs.
+"""The order of a run's samples: sources are split into shards, each read as an endless stream over epochs.
 
-Epoch e of a source with n samples is a permutation of them (see ``order``), keyed by the run's seed and the source. Shard s
+Epoch e of a source with n samples is a permutation of them (`permute`), keyed by the run's seed and the source. Shard s
 of S holds the indices p of it with p % S == s, so shards differ by at most one sample and together hold each once per epoch.
-In a divided corpus, the same holds for each part and its own shards.
+In a divided corpus, the same holds for each part and its own shards. `Mixture` interleaves an island's streams.
+
+No order is stored or shuffled in memory, so any island can compute at any time which sample a position stands for, and a
+resumed run needs one integer per stream.
 """
 
 import hashlib
@@ -20,93 +23,20 @@ from torchtitan_diloco.outer.samples.assignment import compact, expand, split, s
 
 logger = logging.getLogger(__name__)
 
-# JOINED order
-# Sample order of a run: a keyed permutation of [0, n), a pure function of (n, seed, epoch, position).
-#
-# Nothing is stored or shuffled in memory, so any island can compute at any time which sequence any position stands
-# for, and a resumed run needs one integer. The bits are our own (integer arithmetic only): no NumPy or PyTorch
-# generator, whose streams change between releases, takes part.
-#
-# Method: a balanced Feistel network over the smallest even number of bits that holds n, with cycle walking
-# (Black and Rogaway, "Ciphers with Arbitrary Finite Domains", 2002): an output >= n goes through the network
-# again until it is < n. The round function is the finaliser of SplitMix64 (Steele, Lea and Flood, 2014), keyed
-# per round. Good shuffling, no cryptography.
-
-ROUNDS = 8
-MAX_ITEMS = 1 << 62
-_MASK = (1 << 64) - 1
-_GOLDEN = 0x9E3779B97F4A7C15
-_MUL1, _MUL2 = 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
-
-
-def _mix(value: int) -> int:
-    """SplitMix64 finaliser on a Python integer, modulo 2**64."""
-    value &= _MASK
-    value = ((value ^ (value >> 30)) * _MUL1) & _MASK
-    value = ((value ^ (value >> 27)) * _MUL2) & _MASK
-    return value ^ (value >> 31)
-
-
-def _mix_array(values: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    """The same for an array; unsigned array arithmetic wraps modulo 2**64."""
-    values = (values ^ (values >> np.uint64(30))) * np.uint64(_MUL1)
-    values = (values ^ (values >> np.uint64(27))) * np.uint64(_MUL2)
-    return values ^ (values >> np.uint64(31))
-
-
-def round_keys(seed: int, epoch: int) -> list[int]:
-    """ROUNDS 64-bit keys; every pair (seed, epoch) gives its own set. Integers are taken modulo 2**64."""
-    state = _mix(_mix(seed + _GOLDEN) + epoch)
-    keys = []
-    for _ in range(ROUNDS):
-        state = (state + _GOLDEN) & _MASK
-        keys.append(_mix(state))
-    return keys
-
-
-def permute(positions: npt.ArrayLike, n: int, *, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-    """Items at the given positions of the order of one epoch.
-
-    Args:
-        positions: integers in [0, n), any shape.
-        n: number of items, 1 <= n <= 2**62.
-        seed: of the run.
-        epoch: from 0; each has its own order.
-
-    Returns:
-        int64 array of the shape of `positions`; over all positions it is a bijection of [0, n).
-
-    Raises:
-        ValueError: n or a position is out of range.
-    """
-    if not 1 <= n <= MAX_ITEMS:
-        raise ValueError(f"n must be between 1 and 2**62, not {n}")
-    given = np.asarray(positions, dtype=np.int64)
-    if given.size and (int(given.min()) < 0 or int(given.max()) >= n):
-        raise ValueError(f"positions must be in [0, {n})")
-
-    half_bits = max(1, ((n - 1).bit_length() + 1) // 2)
-    half, low = np.uint64(half_bits), np.uint64((1 << half_bits) - 1)
-    keys = [np.uint64(key) for key in round_keys(seed, epoch)]
-
-    values = given.astype(np.uint64).reshape(-1)
-    todo = np.arange(values.size)
-    while todo.size:  # the network's domain is < 4n, so a pass leaves at most three quarters on average
-        left, right = values[todo] >> half, values[todo] & low
-        for key in keys:
-            left, right = right, left ^ (_mix_array(right + key) & low)
-        values[todo] = (left << half) | right
-        todo = todo[values[todo] >= n]
-    return values.astype(np.int64).reshape(given.shape)
-
-
-# JOINED streams
-
 NAME_LENGTH = 12
 """Hex digits of a manifest's digest that name a source within a run."""
 
-SMALL = 1 << 15
+_CACHED_SAMPLES = 1 << 15
 """Cache an epoch's whole order up to this many samples, since permuting a few costs as much as many."""
+
+_FEISTEL_ROUNDS = 8
+_MAX_ITEMS = 1 << 62
+_MASK = (1 << 64) - 1
+_GOLDEN = 0x9E3779B97F4A7C15
+_MUL1 = 0xBF58476D1CE4E5B9
+_MUL2 = 0x94D049BB133111EB
+
+K = TypeVar("K")
 
 
 class Part(NamedTuple):
@@ -256,7 +186,7 @@ def _ids_in_parts(
 
 
 def _ordered(places: npt.NDArray[np.int64], source: Source, epoch: int) -> npt.NDArray[np.int64]:
-    if source.samples <= SMALL:
+    if source.samples <= _CACHED_SAMPLES:
         return _whole_order(source.samples, source.seed, epoch)[places]
     return permute(places, source.samples, seed=source.seed, epoch=epoch)
 
@@ -277,14 +207,71 @@ def check_streams(names: Iterable[str], sources: Sequence[Source]) -> list[str]:
     return unknown
 
 
-# JOINED mixture
-# The order in which an island samples its streams, as a pure function of their positions.
-#
-# Sources are chosen by weight using multiples of the golden ratio modulo 1 (the Kronecker sequence), so in any interval each
-# source is within a few samples of its share. Positions are the only state, and weights may differ between islands or change by
-# amendment. Within a source the least advanced stream is chosen, so all streams finish an epoch together.
+def permute(positions: npt.ArrayLike, n: int, *, seed: int, epoch: int) -> npt.NDArray[np.int64]:
+    """Return the items at the given positions of one epoch's order, a keyed permutation of [0, n).
 
-K = TypeVar("K")
+    The method is a balanced Feistel network over the smallest even number of bits that holds n, with cycle walking
+    (Black and Rogaway, "Ciphers with Arbitrary Finite Domains", 2002): an output >= n goes through the network again
+    until it is < n. The round function is the finaliser of SplitMix64 (Steele, Lea and Flood, 2014), keyed per round.
+    It shuffles well, but is not cryptographic. It uses only integer arithmetic, because the streams of NumPy's and
+    PyTorch's generators change between releases.
+
+    Args:
+        positions: integers in [0, n), any shape.
+        n: number of items, 1 <= n <= 2**62.
+        seed: of the run.
+        epoch: from 0; each has its own order.
+
+    Returns:
+        int64 array of the shape of `positions`; over all positions it is a bijection of [0, n).
+
+    Raises:
+        ValueError: n or a position is out of range.
+    """
+    if not 1 <= n <= _MAX_ITEMS:
+        raise ValueError(f"n must be between 1 and 2**62, not {n}")
+    given = np.asarray(positions, dtype=np.int64)
+    if given.size and (int(given.min()) < 0 or int(given.max()) >= n):
+        raise ValueError(f"positions must be in [0, {n})")
+
+    half_bits = max(1, ((n - 1).bit_length() + 1) // 2)
+    half, low = np.uint64(half_bits), np.uint64((1 << half_bits) - 1)
+    keys = [np.uint64(key) for key in round_keys(seed, epoch)]
+
+    values = given.astype(np.uint64).reshape(-1)
+    todo = np.arange(values.size)
+    while todo.size:  # the network's domain is < 4n, so a pass leaves at most three quarters on average
+        left, right = values[todo] >> half, values[todo] & low
+        for key in keys:
+            left, right = right, left ^ (_mix_array(right + key) & low)
+        values[todo] = (left << half) | right
+        todo = todo[values[todo] >= n]
+    return values.astype(np.int64).reshape(given.shape)
+
+
+def round_keys(seed: int, epoch: int) -> list[int]:
+    """_FEISTEL_ROUNDS 64-bit keys; every pair (seed, epoch) gives its own set. Integers are taken modulo 2**64."""
+    state = _mix(_mix(seed + _GOLDEN) + epoch)
+    keys = []
+    for _ in range(_FEISTEL_ROUNDS):
+        state = (state + _GOLDEN) & _MASK
+        keys.append(_mix(state))
+    return keys
+
+
+def _mix(value: int) -> int:
+    """SplitMix64 finaliser on a Python integer, modulo 2**64."""
+    value &= _MASK
+    value = ((value ^ (value >> 30)) * _MUL1) & _MASK
+    value = ((value ^ (value >> 27)) * _MUL2) & _MASK
+    return value ^ (value >> 31)
+
+
+def _mix_array(values: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """Like `_mix` for an array; unsigned array arithmetic wraps modulo 2**64."""
+    values = (values ^ (values >> np.uint64(30))) * np.uint64(_MUL1)
+    values = (values ^ (values >> np.uint64(27))) * np.uint64(_MUL2)
+    return values ^ (values >> np.uint64(31))
 
 
 def shares_of(weights: Mapping[K, float]) -> dict[K, float]:
@@ -306,14 +293,19 @@ def _warn_of_zero_weights() -> None:
 
 
 def draw_sources(shares: Sequence[float], start: int, count: int) -> npt.NDArray[np.int64]:
-    """Return the indices of the sources of ``count`` samples, from element ``start`` of the sequence on."""
+    """Return the indices of the sources of ``count`` samples, from element ``start`` of `Mixture`'s sequence on."""
     points = (np.arange(count, dtype=np.uint64) + np.uint64(start)) * np.uint64(_GOLDEN) / 2.0**64
     used = np.flatnonzero(shares)
     return used[np.searchsorted(np.cumsum(shares)[used[:-1]], points, side="right")].astype(np.int64)
 
 
 class Mixture:
-    """Draws samples from ``share``, starting at ``positions``. ``phase`` offsets the sequence per island."""
+    """Draws samples from ``share``, starting at ``positions``. ``phase`` offsets the sequence per island.
+
+    Sources are chosen by weight using multiples of the golden ratio modulo 1 (the Kronecker sequence), so in any interval
+    each source is within a few samples of its share. Positions are the only state, and weights may differ between islands
+    or change by amendment. Within a source the least advanced stream is chosen, so all streams finish an epoch together.
+    """
 
     def __init__(
         self, sources: Sequence[Source], share: Iterable[str], positions: Mapping[str, int], phase: int = 0

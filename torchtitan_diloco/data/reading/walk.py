@@ -1,4 +1,4 @@
-"""Iterate over an island's streams batch by batch, tracking their positions."""
+"""Iterate over an island's streams or leases batch by batch, tracking their positions."""
 
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
@@ -23,13 +23,17 @@ from torchtitan_diloco.outer.samples.leases import parse_name
 from torchtitan_diloco.outer.samples.places import Layout, shards_of
 from torchtitan_diloco.util.runtime import in_background
 
-# JOINED walk
-
-LOOK_AHEAD = 4096
+_LOOK_AHEAD = 4096
 """Maximum number of samples whose order is precomputed; the window doubles up to this."""
 
 Batch = tuple[npt.NDArray[np.int64], npt.NDArray[np.int64], npt.NDArray[np.int64]]
 """(index of the source, id in it, epoch), all [n]."""
+
+Spans = Mapping[str, tuple[int, int]]
+"""Lease -> its position and the position at which to stop, in the order of reading."""
+
+Rows = dict[tuple[int, int], Sequences]
+"""Single sequences, by the index of their source and their id in it."""
 
 
 class Walk:
@@ -37,7 +41,8 @@ class Walk:
 
     def __init__(self, sources: Sequence[Source], batch_size: int, phase: int = 0) -> None:
         self._given = self._sources = sources
-        self._batch_size, self._phase = batch_size, phase
+        self._batch_size = batch_size
+        self._phase = phase
         # Positions of streams that were reassigned or are no longer at this site: still counted, but not read.
         self._inactive: dict[str, int] = {}
         self.assign({name: 0 for source in sources for name in source.streams})
@@ -107,19 +112,14 @@ class Walk:
         inactive = self._inactive
         self._begin = {name: p for name, p in self.positions().items() if name not in inactive}
         batches = self._look_ahead
-        self._look_ahead = max(1, min(2 * batches, LOOK_AHEAD // self._batch_size))
+        self._look_ahead = max(1, min(2 * batches, _LOOK_AHEAD // self._batch_size))
         self._ahead, self._used, self._own = self._mixture.take(batches * self._batch_size), 0, None
 
 
-# JOINED lease_walk
-# Iterate over an island's leases batch by batch, tracking their positions (see ``outer.samples.leases``).
-
-Spans = Mapping[str, tuple[int, int]]
-"""Lease -> its position and the position at which to stop, in the order of reading."""
-
-
 class LeaseWalk:
-    """Draws sources by weight, and reads each source's leases one after another. See ``Walk`` for the arguments.
+    """Draws sources by weight, and reads each source's leases (see ``outer.samples.leases``) one after another.
+
+    See `Walk` for the arguments.
 
     Attributes:
         taken: Samples yielded by this object.
@@ -127,7 +127,8 @@ class LeaseWalk:
 
     def __init__(self, sources: Sequence[Source], batch_size: int, phase: int = 0) -> None:
         self._given = self._sources = [*sources]
-        self._batch_size, self._phase = batch_size, phase
+        self._batch_size = batch_size
+        self._phase = phase
         self.layouts = {s.name: Layout(s.samples, s.shards) for s in sources if s.present}
         self.taken = 0
         self.assign({})
@@ -186,7 +187,9 @@ class LeaseWalk:
         own = picks[first : first + count]
         return own.source, *ids_of(own, self._sources)
 
-    def _locate(self, name: str, position: int, count: int) -> tuple[np.ndarray, np.ndarray]:
+    def _locate(
+        self, name: str, position: int, count: int
+    ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
         """Return the shards and the stream positions of a lease's next samples."""
         lease = parse_name(name)
         layout, shards = self.layouts[lease.source], shards_of(lease.mask)
@@ -199,19 +202,13 @@ class LeaseWalk:
         ) + row
 
 
-# JOINED read_ahead
-# Read the next step's samples while this step trains, so that the GPUs do not wait for the disk.
-
-Rows = dict[tuple[int, int], Sequences]
-"""Single sequences, by the index of their source and their id in it."""
-
-
 class ReadAhead:
     """Reads one rank's batches, each from its place in the island's batch: ``count`` samples from index ``first`` on.
 
-    After every ``per_step`` batches, a thread reads those that a copy of the walk yields next. That is only a forecast:
-    the walk itself still chooses every batch, so a new assignment or new weights apply at once. If the forecast has
-    missed a sample or has failed, the caller's thread reads the batch, and meets any error itself.
+    After every ``per_step`` batches, a thread reads those that a copy of the walk yields next, so that the GPUs do not
+    wait for the disk. That is only a forecast: the walk itself still chooses every batch, so a new assignment or new
+    weights apply at once. If the forecast has missed a sample or has failed, the caller's thread reads the batch, and
+    meets any error itself.
     """
 
     def __init__(self, samples: Sequence[Samples], first: int, count: int, per_step: int) -> None:

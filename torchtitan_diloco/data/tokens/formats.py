@@ -34,43 +34,8 @@ from torchtitan_diloco.data.tokens.listing import SETTING, companions
 from torchtitan_diloco.data.tokens.megatron import check_megatron, megatron_files, read_index
 from torchtitan_diloco.errors import Absent, UserError
 
-# JOINED statistics
-# What the pass that hashes a token file also learns about its ids.
-
 MODULUS = 1 << 32
 _GROUP = 256  # ids; runs of zeros are measured in whole groups
-
-
-class IdStatistics:
-    """Accumulates consecutive pieces of a file. All but the last must have a multiple of 256 ids.
-
-    Attributes:
-        zeros: The position and the length of the longest run of zeros, in ids.
-        sums: The sums of the ids and of their squares, modulo `MODULUS`. However a text is shuffled or divided into
-            files, they add up to the same values.
-    """
-
-    def __init__(self) -> None:
-        self.zeros = [0, 0]
-        self.sums = [0, 0]
-        self._count = 0
-        self._run_start = 0  # of the zeros at the end of the pieces so far
-
-    def add(self, ids: npt.NDArray[Any]) -> None:
-        wide = ids.astype(np.uint32, copy=False)
-        for power, values in enumerate((wide, wide * wide)):
-            self.sums[power] = (self.sums[power] + int(values.sum(dtype=np.uint32))) % MODULUS
-        groups = np.arange(0, len(ids), _GROUP)
-        filled = self._count + groups[np.maximum.reduceat(ids, groups) > 0]
-        self._count += len(ids)
-        starts = np.append(self._run_start, filled + _GROUP)
-        lengths = np.append(filled, self._count) - starts
-        self._run_start = int(starts[-1])
-        if lengths.max() > self.zeros[1]:
-            self.zeros = [int(starts[lengths.argmax()]), int(lengths.max())]
-
-
-# JOINED formats
 
 _HEAD = 1 << 13  # bytes from which the width of the ids is inferred
 _FEWEST = 1 << 8  # bytes that make this inference reliable
@@ -136,8 +101,10 @@ def read_header(path: Path, setting: str = SETTING) -> TokenFile:
 
 
 def _datatrove(path: Path, setting: str) -> TokenFile:
-    size, head = path.stat().st_size, _head(path)
-    index, metadata = index_of(path), companions(path)[1]
+    size = path.stat().st_size
+    head = _head(path)
+    index = index_of(path)
+    metadata = companions(path)[1]
     documents = tokens = None
     if index is not None:
         documents, rest = divmod(index.stat().st_size, 8)
@@ -170,7 +137,7 @@ def _read_metadata(path: Path, setting: str) -> tuple[int, int]:
 def recorded_tokenizer(file: TokenFile) -> str:
     """Return the name of the tokenizer that datatrove has recorded for a file, or ""."""
     if file.path.suffix == ".ds":
-        with suppress(OSError):
+        with suppress(OSError):  # the metadata file is optional
             line = _head(companions(file.path)[1]).partition(b"\n")[0]
             return line.rsplit(b"|", 1)[0].decode("utf-8-sig", "replace").strip()
     return ""
@@ -202,7 +169,8 @@ def _numpy(path: Path, setting: str) -> TokenFile:
 
 
 def _without_index(path: Path, dtype: str, offset: int, has_length: bool, setting: str) -> TokenFile:
-    size, width = path.stat().st_size, np.dtype(dtype).itemsize
+    size = path.stat().st_size
+    width = np.dtype(dtype).itemsize
     tokens, rest = divmod(size - offset, width)
     if rest or not (tokens or has_length):
         raise UserError(
@@ -265,6 +233,35 @@ def truncated(file: TokenFile, end_id: int | None, setting: str) -> UserError:
     )
 
 
+class IdStatistics:
+    """Statistics of a file's ids, from the pass that hashes it. All pieces but the last must have a multiple of 256 ids.
+
+    Attributes:
+        zeros: The position and the length of the longest run of zeros, in ids.
+        sums: The sums of the ids and of their squares, modulo `MODULUS`. However a text is shuffled or divided into
+            files, they add up to the same values.
+    """
+
+    def __init__(self) -> None:
+        self.zeros = [0, 0]
+        self.sums = [0, 0]
+        self._count = 0
+        self._run_start = 0  # of the zeros at the end of the pieces so far
+
+    def add(self, ids: npt.NDArray[np.integer]) -> None:
+        wide = ids.astype(np.uint32, copy=False)
+        for power, values in enumerate((wide, wide * wide)):
+            self.sums[power] = (self.sums[power] + int(values.sum(dtype=np.uint32))) % MODULUS
+        groups = np.arange(0, len(ids), _GROUP)
+        filled = self._count + groups[np.maximum.reduceat(ids, groups) > 0]
+        self._count += len(ids)
+        starts = np.append(self._run_start, filled + _GROUP)
+        lengths = np.append(filled, self._count) - starts
+        self._run_start = int(starts[-1])
+        if lengths.max() > self.zeros[1]:
+            self.zeros = [int(starts[lengths.argmax()]), int(lengths.max())]
+
+
 def scan(file: TokenFile, setting: str = SETTING) -> dict[str, Any]:
     """Read a token file and its companions in full. Raises UserError unless they agree.
 
@@ -272,7 +269,8 @@ def scan(file: TokenFile, setting: str = SETTING) -> dict[str, Any]:
         The SHA-256 of the index (``idx``; "" without one) and of the tokens (``bin``), the ``largest`` id, and the
         ``zeros`` and ``sums`` of `IdStatistics`.
     """
-    path, index = file.path, index_of(file.path)
+    path = file.path
+    index = index_of(file.path)
     with reading(path, setting):
         if path.suffix == ".bin":
             check_megatron(path, setting=setting)
@@ -281,7 +279,7 @@ def scan(file: TokenFile, setting: str = SETTING) -> dict[str, Any]:
         elif (table := companions(path)[0]).exists():
             _require_size(path, file.offset + _last_end(table, setting) * file.width, table.name, setting)
         statistics = IdStatistics()
-        sha256, largest = scan_ids(path, file.dtype, file.offset, setting, statistics)
+        sha256, largest = _scan_ids(path, file.dtype, file.offset, setting, statistics)
         return {
             "idx": sha256_file(index) if index else "",
             "bin": sha256,
@@ -291,7 +289,7 @@ def scan(file: TokenFile, setting: str = SETTING) -> dict[str, Any]:
         }
 
 
-def scan_ids(
+def _scan_ids(
     path: Path, dtype: str, offset: int, setting: str, statistics: IdStatistics | None = None
 ) -> tuple[str, int]:
     """Return a file's SHA-256 and its largest id, or -1 without tokens. Raises UserError for a negative id."""

@@ -25,7 +25,7 @@ FORMATS = {".bin": "Megatron", ".ds": "datatrove", ".npy": "NumPy"}
 COMPANIONS = {".bin": (".idx",), ".ds": (".ds.index", ".ds.metadata", ".ds.loss"), ".npy": (".csv.gz",)}
 """The suffixes of the files that describe a token file. The first one lists its documents."""
 FILE_LIST = "token_files"
-"""Start of the name of a source's file list; see ``file_list``."""
+"""Start of the name of a source's file list; see ``source.FileList``."""
 
 _MEGATRON_CACHE = re.compile(r"(doc|document|sample|shuffle|dataset)_(idx|index)\.npy$")
 _UNFINISHED = re.compile(

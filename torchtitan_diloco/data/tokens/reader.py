@@ -1,4 +1,4 @@
-"""Read any number of token files as one corpus.
+"""Read any number of token files as one corpus of the run's tokenizer.
 
 The files are joined in the order of their hashes, so neither their names nor the order of a listing matter. Samples are
 windows of seq_len + 1 tokens, each beginning at the last token of the one before, as Megatron's GPT dataset cuts them. A
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate, groupby, pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -41,10 +41,24 @@ from torchtitan_diloco.data.tokens.megatron import read_index
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Finding, UserError
 
-# JOINED vocabulary
-# What the reader of token files needs to know about the run's tokenizer, loaded once for all sources.
+if TYPE_CHECKING:
+    from tokenizers import Tokenizer
 
-_SETTING = "model.hf_assets_path"
+_TOKENIZER_SETTING = "model.hf_assets_path"
+
+HEAD_TOKENS = 1 << 16
+"""Tokens at the start of a file from which its use of BOS and EOS is judged."""
+
+SHOWN_TOKENS = 40
+SAMPLED_FILES = 32
+LEAST_AGREEMENT = 0.95
+"""See `_agreement`. A tokenizer reproduces nearly all of its own pairs."""
+MOST_REPEATS = 0.5
+"""If a larger share of the ids lies within long runs of one id, the file is padded."""
+_RUN = 8  # equal ids in a row that count as a long run
+_PLACES = 4  # in each file, so that one unusual document does not decide
+_PLACE_TOKENS = 512
+_FEWEST_PAIRS = 200
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -59,23 +73,25 @@ class Vocabulary:
     """Whether the tokenizer begins a prompt with BOS. GPT-2's and SmolLM2's name that token, but never add it."""
     special_ids: frozenset[int] = frozenset()
     """All added tokens, as opposed to those that were learned from text."""
-    tokenizer: Any = field(default=None, compare=False, repr=False)
-    """The ``tokenizers.Tokenizer``, if the folder has a tokenizer.json."""
+    tokenizer: "Tokenizer | None" = field(default=None, compare=False, repr=False)
+    """None unless the folder has a tokenizer.json."""
 
 
 def vocabulary_of(tokenizer_dir: str | Path) -> Vocabulary:
-    """Describe a tokenizer. The result is cached while its files are unchanged. Raises UserError."""
-    folder, versions = assets.resolve(tokenizer_dir).absolute(), []
+    """Describe a tokenizer. It is loaded once for all sources, while its files are unchanged. Raises UserError."""
+    folder = assets.resolve(tokenizer_dir).absolute()
+    versions = []
     for name in TOKENIZER_FILES:
-        with suppress(OSError):
+        with suppress(OSError):  # a tokenizer has only some of these files
             status = (folder / name).stat()
             versions.append((name, status.st_ino, status.st_size, status.st_ctime_ns))
-    return _load(folder, tuple(versions))
+    return _load_vocabulary(folder, tuple(versions))
 
 
 @lru_cache(maxsize=8)
-def _load(given: Path, versions: object) -> Vocabulary:
-    sha256, folder = tokenizer_sha256(given), training_folder(given, _SETTING)
+def _load_vocabulary(given: Path, versions: object) -> Vocabulary:
+    sha256 = tokenizer_sha256(given)
+    folder = training_folder(given, _TOKENIZER_SETTING)
     if not (folder / "tokenizer.json").is_file():
         with suppress(UserError):  # a user's own tokenizer class may still load it
             loaded = open_tokenizer(folder)
@@ -87,16 +103,17 @@ def _load(given: Path, versions: object) -> Vocabulary:
             )
         return Vocabulary(sha256=sha256)
     # TorchTitan's class would import torch, which `validate` avoids.
-    tokenizer = load_tokenizer(folder / "tokenizer.json", _SETTING)
+    tokenizer = load_tokenizer(folder / "tokenizer.json", _TOKENIZER_SETTING)
     tokenizer.no_padding()
     tokenizer.no_truncation()
-    settings = read_config(folder / "tokenizer_config.json", _SETTING)
+    settings = read_config(folder / "tokenizer_config.json", _TOKENIZER_SETTING)
 
     def declared(key: str) -> int | None:
         token = token_text(settings.get(key))
         return tokenizer.token_to_id(token) if isinstance(token, str) else None
 
-    bos_id, eos_id = declared("bos_token"), declared("eos_token")
+    bos_id = declared("bos_token")
+    eos_id = declared("eos_token")
     before, _ = special_ids_around(tokenizer)
     return Vocabulary(
         sha256=sha256,
@@ -105,14 +122,8 @@ def _load(given: Path, versions: object) -> Vocabulary:
         tokenizer=tokenizer,
         entries=max(tokenizer.get_vocab().values()) + 1,
         bos_id=next(iter(before), None) if bos_id is None else bos_id,
-        eos_id=infer_eos_id(folder, tokenizer, _SETTING) if eos_id is None else eos_id,
+        eos_id=infer_eos_id(folder, tokenizer, _TOKENIZER_SETTING) if eos_id is None else eos_id,
     )
-
-
-# JOINED reader
-
-HEAD_TOKENS = 1 << 16
-"""Tokens at the start of a file from which its use of BOS and EOS is judged."""
 
 
 class MappedFile:
@@ -227,13 +238,13 @@ def open_token_corpus(path: str | Path, tokenizer_dir: str | Path, seq_len: int)
     if not suspicions:  # a list of the damaged files would refuse their repair
         source.record(files)
     files = sorted(files, key=lambda file: (file.sha256, file.index_sha256))
-    digest = digest_of(files, vocabulary, seq_len)
+    digest = _digest_of(files, vocabulary, seq_len)
     corpus = TokenCorpus(files, seq_len, digest, max(file.largest for file in files) + 1, vocabulary.eos_id)
     corpus.suspicions = suspicions
     return corpus
 
 
-def digest_of(files: Sequence[TokenFile], vocabulary: Vocabulary, seq_len: int) -> str:
+def _digest_of(files: Sequence[TokenFile], vocabulary: Vocabulary, seq_len: int) -> str:
     """Hash everything that determines the samples of scanned files."""
     record: list[object]
     if len(files) == 1 and files[0].path.suffix == ".bin":  # stored runs depend on this form
@@ -260,21 +271,6 @@ def require_tokenizer(
         others_end = any(file.last == vocabulary.eos_id for file in files)
         if others_end or vocabulary.eos_id in MappedFile(unfinished[0]).head():
             raise truncated(unfinished[0], vocabulary.eos_id, setting)
-
-
-# JOINED text
-# Decode token files, and judge whether a tokenizer can have made them.
-
-SHOWN_TOKENS = 40
-SAMPLED_FILES = 32
-LEAST_AGREEMENT = 0.95
-"""See `agreement`. A tokenizer reproduces nearly all of its own pairs."""
-MOST_REPEATS = 0.5
-"""If a larger share of the ids lies within long runs of one id, the file is padded."""
-_RUN = 8
-_PLACES = 4  # in each file, so that one unusual document does not decide
-_PLACE_TOKENS = 512
-_FEWEST_PAIRS = 200
 
 
 def decoded(ids: Sequence[int], vocabulary: Vocabulary | None) -> str:
@@ -313,7 +309,7 @@ def tokenizer_warnings(
             "hold padding, which the model would be trained on",
             "write the documents without padding",
         )
-    elif foreign := [file for file in sample if agreement(file, vocabulary) < LEAST_AGREEMENT]:
+    elif foreign := [file for file in sample if _agreement(file, vocabulary) < LEAST_AGREEMENT]:
         others = f" and {len(foreign) - 1} more of {len(sample)} sampled files" if foreign[1:] else ""
         yield Finding(
             f"the ids of {foreign[0].path}{others} are not what this tokenizer makes of any text, so they seem to be "
@@ -329,7 +325,7 @@ def _repeated_share(file: TokenFile) -> float:
     return float((blocks == blocks[:, :1]).all(axis=1).mean()) if len(ids) >= _FEWEST_PAIRS else 0.0
 
 
-def agreement(file: TokenFile, vocabulary: Vocabulary) -> float:
+def _agreement(file: TokenFile, vocabulary: Vocabulary) -> float:
     """Decode parts of a file, encode the text again, and return the share of the pairs of adjacent ids that recur.
 
     Another tokenizer's ids decode to fragments of words, which this one would have joined differently. The result is 1
@@ -337,6 +333,7 @@ def agreement(file: TokenFile, vocabulary: Vocabulary) -> float:
     """
     ids = MappedFile(file).ids
     tokenizer = vocabulary.tokenizer
+    assert tokenizer is not None
     if tokenizer.decoder is None:  # it then joins tokens with spaces, which is not the text
         return 1.0
     recurs: list[bool] = []
@@ -348,11 +345,10 @@ def agreement(file: TokenFile, vocabulary: Vocabulary) -> float:
             if not is_special:
                 run = list(group)
                 try:
-                    again = set(
-                        pairwise(tokenizer.encode(tokenizer.decode(run), add_special_tokens=False).ids)
-                    )
+                    encoding = tokenizer.encode(tokenizer.decode(run), add_special_tokens=False)
                 except Exception:  # noqa: BLE001 - the library's only class, as for text without an unknown token
                     continue
+                again = set(pairwise(encoding.ids))
                 # The first and the last token may be cut off from their words.
                 recurs += [pair in again for pair in pairwise(run[1:-1])]
     return sum(recurs) / len(recurs) if len(recurs) >= _FEWEST_PAIRS else 1.0

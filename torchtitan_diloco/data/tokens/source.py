@@ -38,192 +38,21 @@ from torchtitan_diloco.util.units import first_names
 
 logger = logging.getLogger(__name__)
 
-# JOINED file_list
-# The file list of a source: the names and hashes that its files had when it was first verified.
-#
-# A folder or a pattern says nothing about which files should be there. Without the list, a copy that lacks one, or a folder
-# that a scratch purge has thinned out, would be a sound but different corpus. The list is stored in the source's folder, so
-# that it is copied with the files, or in the user's cache if that folder is read-only.
-
-FORMAT = 1
-_NAMED_CHANGES = 5  # files in one message
-
-
-class FileList:
-    """The stored list of the source at ``path``. A source of one file has one only if it was accepted."""
-
-    def __init__(self, path: str | Path, setting: str = SETTING) -> None:
-        self._path = path
-        self._setting = setting
-        self._place = Location.of(path)
-        self._shared = self._place.root / f"{self._place.key}.json"
-        where = hashlib.sha256(os.fsencode(self._place.root.resolve())).hexdigest()[:32]
-        self._own = cache_folder() / f"{where}-{self._shared.name}"
-
-    def require_names(self, paths: Sequence[Path]) -> None:
-        """Raise UserError naming the files that are missing or new."""
-        if (listed := self._read()) is None:
-            return
-        names = {self._place.name(path) for path in paths}
-        if missing := listed.keys() - names:
-            raise Absent(self._problem("lacks", missing, "copy the missing files again"))
-        if added := names - listed.keys():
-            raise UserError(
-                self._problem(
-                    "has gained",
-                    added,
-                    "move the new files to a folder of their own, which can be another source",
-                )
-            )
-
-    def require_contents(self, files: Sequence[TokenFile]) -> None:
-        """Raise UserError naming the scanned files that differ from the list."""
-        listed, found = self._read() or {}, self._entries(files)
-        if changed := {name for name in listed if found.get(name) != listed[name]}:
-            raise UserError(self._problem("has other contents in", changed, "copy these files again"))
-
-    def write(self, files: Sequence[TokenFile], *, replace: bool = False, accepted: bool = False) -> None:
-        """Store the list, unless there is one that is not to be replaced. Logs a warning if that fails."""
-        is_due = replace if self.exists() else not self._place.is_single
-        if not (is_due or accepted):
-            return
-        content = {"format": FORMAT, "selection": self._place.selection, "files": self._entries(files)}
-        if accepted:
-            content["accepted"] = True
-        data = json.dumps(content, indent=1).encode()
-        try:
-            write_whole(self._shared, [data])
-        except OSError:
-            try:
-                self._own.parent.mkdir(parents=True, exist_ok=True)
-                write_whole(self._own, [data])
-            except OSError as error:
-                logger.warning("cannot store the file list of %s (%s)", self._path, error)
-        else:
-            with suppress(OSError):
-                self._own.unlink()
-
-    def exists(self) -> bool:
-        return self._stored() is not None
-
-    def is_accepted(self) -> bool:
-        """Return whether the user has overruled the suspicions about the listed files."""
-        if stored := self._stored():
-            with suppress(OSError, ValueError, AttributeError, RecursionError):  # `_read` reports it
-                return json.loads(stored.read_bytes()).get("accepted") is True
-        return False
-
-    def _entries(self, files: Sequence[TokenFile]) -> dict[str, list[str]]:
-        return {self._place.name(file.path): [file.sha256, file.index_sha256] for file in files}
-
-    def _stored(self) -> Path | None:
-        return next(filter(os.path.exists, (self._own, self._shared)), None)
-
-    def _read(self) -> dict[str, list[str]] | None:
-        if (stored := self._stored()) is None:
-            return None
-        try:
-            with reading(stored, self._setting):
-                content = json.loads(stored.read_bytes())
-            if content["format"] != FORMAT:
-                raise ValueError(f"it has format {content['format']!r}, and this release reads {FORMAT}")
-            return msgspec.convert(content["files"], dict[str, list[str]])
-        except (ValueError, KeyError, TypeError, RecursionError, msgspec.ValidationError) as error:
-            raise UserError(
-                f"{self._setting}: {stored} is damaged ({error}); copy it again, or run {self._update}"
-            ) from error
-
-    @property
-    def _update(self) -> str:
-        return f"`torchtitan-diloco data verify {shlex.quote(str(self._path))} --update`"
-
-    def _problem(self, verb: str, names: set[str], remedy: str) -> str:
-        shown = first_names(sorted(names), _NAMED_CHANGES)
-        return (
-            f"{self._setting}: {self._path} {verb} {shown}, compared with {self._stored()}; {remedy}. If the "
-            f"change is intended, run {self._update}, but a run cannot resume on a corpus whose tokens have changed "
-            "(docs/guides/data.md#change-the-data-of-a-run)"
-        )
-
-
-# JOINED suspicions
-# Signs that well-formed token files are not the intended corpus. They are heuristics, which the user can overrule.
-
-MOST_ZEROS = 1 << 16
-"""Padding with the id 0 is shorter than this. In a small file, the limit is a tenth of the ids."""
-_FEWEST = 512  # ids; less is no evidence
-_NAMED_FILES = 3  # files in one message
-
-Group = frozenset[TokenFile]
-
-
-def zero_filled(files: Sequence[TokenFile]) -> Iterator[str]:
-    """Name the scanned files with a long run of zeros, as a stopped writer leaves in a file of its final size."""
-    for file in files:
-        start, length = file.zeros or (0, 0)
-        if length >= min(MOST_ZEROS, max(_FEWEST, file.tokens // 10)):
-            yield (
-                f"{file.path} has {length:,} zeros in a row among its {file.tokens:,} ids, from byte "
-                f"{file.offset + start * file.width:,} on, so it was not written in full; write or copy it again"
-            )
-
-
-def repeated_text(files: Sequence[TokenFile]) -> Iterator[str]:
-    """Name two sets of scanned files with the same tokens, such as a merged file and its parts."""
-    distinct = {file.sha256: file for file in files if file.sums and file.tokens}
-    for one, other in _equal_groups(list(distinct.values())):
-        if (tokens := _totals(one)[0]) >= _FEWEST:
-            first, second = (_named(file.path for file in group) for group in (one, other))
-            yield (
-                f"the {tokens:,} tokens of {first} are also in {second}, so the text counts twice and held-out "
-                "documents are trained on; move one copy away, or select the other with a glob pattern"
-            )
-            return
-
-
-def incomplete(path: str | Path) -> Iterator[str]:
-    if found := unfinished_copies(path):
-        yield (
-            f"{path} may lack files, because it has unfinished copies or dead links ({_named(found)}); finish the copy, "
-            "or remove them"
-        )
-
-
-def _equal_groups(files: Sequence[TokenFile]) -> Iterator[tuple[Group, Group]]:
-    """Compare single files, folders and numbered series with each other, and with the rest of each folder above."""
-    folders: dict[Path, list[TokenFile]] = defaultdict(list)
-    series: dict[tuple[Path, str], list[TokenFile]] = defaultdict(list)
-    for file in files:
-        series[file.path.parent, re.sub(r"\d+", "0", file.path.name)].append(file)
-        for folder in file.path.parents:
-            folders[folder].append(file)
-    # Totals are doubled, so that a folder finds a group that is half of it.
-    by_double: dict[tuple[int, ...], list[Group]] = defaultdict(list)
-    candidates = [*folders.values(), *series.values(), *([file] for file in files)]
-    for group in dict.fromkeys(map(frozenset, candidates)):
-        by_double[_totals([*group, *group])].append(group)
-    for whole in map(frozenset, folders.values()):
-        yield from ((half, whole - half) for half in by_double.get(_totals(whole), ()) if half < whole)
-    for groups in by_double.values():
-        yield from ((one - other, other - one) for one, other in combinations(groups, 2))
-
-
-def _totals(files: Iterable[TokenFile]) -> tuple[int, ...]:
-    tokens, *sums = map(sum, zip(*((file.tokens, *file.sums) for file in files), strict=True))
-    return tokens, *(each % MODULUS for each in sums)
-
-
-def _named(paths: Iterable[Path]) -> str:
-    return first_names(sorted(map(str, paths)), _NAMED_FILES)
-
-
-# JOINED source
-
 OWN_STAMP_BYTES = 1 << 26
 """A file of this size also has a stamp of its own, so that a job does not read it again when another file changes."""
 _STATISTICS = ("zeros", "sums")  # stored apart, because release 0.5.0 reads the same stamps
 _STORED = [field.name for field in fields(TokenFile) if field.name not in ("path", *_STATISTICS)]
 _NAMED_SUSPICIONS = 20  # suspicions in one message
+
+_LIST_FORMAT = 1
+_NAMED_CHANGES = 5  # files in one message
+
+_MOST_ZEROS = 1 << 16
+"""Padding with the id 0 is shorter than this. In a small file, the limit is a tenth of the ids."""
+_FEWEST_IDS = 512  # less is no evidence
+_NAMED_FILES = 3  # files in one message
+
+Group = frozenset[TokenFile]
 
 
 class TokenSource:
@@ -273,11 +102,14 @@ class TokenSource:
         return self._restore(self._stamp.get(partial(self._scan, force), force=force))
 
     def suspicions(self, files: Sequence[TokenFile]) -> str:
-        """Say why the files seem half written, repeated or incomplete; "" if they do not, or were accepted."""
+        """Say why well-formed files seem half written, repeated or incomplete; "" if they do not.
+
+        These are heuristics, so the result is also "" if the user has accepted the files.
+        """
         if self._is_accepted:
             return ""
         is_listed = self.file_list.exists() and not self._update  # the list then shows what is missing
-        found = [*([] if is_listed else incomplete(self.path)), *repeated_text(files), *zero_filled(files)]
+        found = [*([] if is_listed else _incomplete(self.path)), *_repeated_text(files), *_zero_filled(files)]
         if not found:
             return ""
         lines = "\n".join(f"{self._setting}: {one}" for one in found[:_NAMED_SUSPICIONS])
@@ -347,7 +179,7 @@ class TokenSource:
 
 def described_files(path: str | Path) -> list[TokenFile]:
     """Like `TokenSource.describe`, but empty if the source is absent or damaged."""
-    with suppress(UserError):
+    with suppress(UserError):  # opening the source reports it
         return TokenSource(path).describe()
     return []
 
@@ -356,6 +188,13 @@ def file_stamp(path: Path) -> Stamp:
     """Return the stamp of one token file. Raises OSError."""
     name = path.with_suffix("") if path.suffix == ".bin" else path
     return Stamp(name, _parts(path), beside(path, "verified"))
+
+
+def _parts(path: Path) -> list[Path]:
+    """Return the files that a stamp covers. A loss mask that arrives after the verification must invalidate it."""
+    index = index_of(path)
+    masks = filter(os.path.exists, companions(path)[2:])
+    return [*([index] if index else []), path, *masks]
 
 
 def duplicates(files: Sequence[TokenFile]) -> Iterator[str]:
@@ -370,8 +209,166 @@ def duplicates(files: Sequence[TokenFile]) -> Iterator[str]:
         )
 
 
-def _parts(path: Path) -> list[Path]:
-    """Return the files that a stamp covers. A loss mask that arrives after the verification must invalidate it."""
-    index = index_of(path)
-    masks = filter(os.path.exists, companions(path)[2:])
-    return [*([index] if index else []), path, *masks]
+class FileList:
+    """The names and hashes that a source's files had when it was first verified. A single file has a list only if accepted.
+
+    A folder or a pattern says nothing about which files should be there. Without the list, a copy that lacks one, or a
+    folder that a scratch purge has thinned out, would be a sound but different corpus. The list is stored in the source's
+    folder, so that it is copied with the files, or in the user's cache if that folder is read-only.
+    """
+
+    def __init__(self, path: str | Path, setting: str = SETTING) -> None:
+        self._path = path
+        self._setting = setting
+        self._place = Location.of(path)
+        self._shared = self._place.root / f"{self._place.key}.json"
+        where = hashlib.sha256(os.fsencode(self._place.root.resolve())).hexdigest()[:32]
+        self._own = cache_folder() / f"{where}-{self._shared.name}"
+
+    def require_names(self, paths: Sequence[Path]) -> None:
+        """Raise UserError naming the files that are missing or new."""
+        if (listed := self._read()) is None:
+            return
+        names = {self._place.name(path) for path in paths}
+        if missing := listed.keys() - names:
+            raise Absent(self._problem("lacks", missing, "copy the missing files again"))
+        if added := names - listed.keys():
+            raise UserError(
+                self._problem(
+                    "has gained",
+                    added,
+                    "move the new files to a folder of their own, which can be another source",
+                )
+            )
+
+    def require_contents(self, files: Sequence[TokenFile]) -> None:
+        """Raise UserError naming the scanned files that differ from the list."""
+        listed = self._read() or {}
+        found = self._entries(files)
+        if changed := {name for name in listed if found.get(name) != listed[name]}:
+            raise UserError(self._problem("has other contents in", changed, "copy these files again"))
+
+    def write(self, files: Sequence[TokenFile], *, replace: bool = False, accepted: bool = False) -> None:
+        """Store the list, unless there is one that is not to be replaced. Logs a warning if that fails."""
+        is_due = replace if self.exists() else not self._place.is_single
+        if not (is_due or accepted):
+            return
+        content = {"format": _LIST_FORMAT, "selection": self._place.selection, "files": self._entries(files)}
+        if accepted:
+            content["accepted"] = True
+        data = json.dumps(content, indent=1).encode()
+        try:
+            write_whole(self._shared, [data])
+        except OSError:
+            try:
+                self._own.parent.mkdir(parents=True, exist_ok=True)
+                write_whole(self._own, [data])
+            except OSError as error:
+                logger.warning("cannot store the file list of %s (%s)", self._path, error)
+        else:
+            with suppress(OSError):  # usually there is no copy in the cache
+                self._own.unlink()
+
+    def exists(self) -> bool:
+        return self._stored() is not None
+
+    def is_accepted(self) -> bool:
+        """Return whether the user has overruled the suspicions about the listed files."""
+        if stored := self._stored():
+            with suppress(OSError, ValueError, AttributeError, RecursionError):  # `_read` reports it
+                return json.loads(stored.read_bytes()).get("accepted") is True
+        return False
+
+    def _entries(self, files: Sequence[TokenFile]) -> dict[str, list[str]]:
+        return {self._place.name(file.path): [file.sha256, file.index_sha256] for file in files}
+
+    def _stored(self) -> Path | None:
+        return next(filter(os.path.exists, (self._own, self._shared)), None)
+
+    def _read(self) -> dict[str, list[str]] | None:
+        if (stored := self._stored()) is None:
+            return None
+        try:
+            with reading(stored, self._setting):
+                content = json.loads(stored.read_bytes())
+            if content["format"] != _LIST_FORMAT:
+                raise ValueError(
+                    f"it has format {content['format']!r}, and this release reads {_LIST_FORMAT}"
+                )
+            return msgspec.convert(content["files"], dict[str, list[str]])
+        except (ValueError, KeyError, TypeError, RecursionError, msgspec.ValidationError) as error:
+            raise UserError(
+                f"{self._setting}: {stored} is damaged ({error}); copy it again, or run {self._update}"
+            ) from error
+
+    @property
+    def _update(self) -> str:
+        return f"`torchtitan-diloco data verify {shlex.quote(str(self._path))} --update`"
+
+    def _problem(self, verb: str, names: set[str], remedy: str) -> str:
+        shown = first_names(sorted(names), _NAMED_CHANGES)
+        return (
+            f"{self._setting}: {self._path} {verb} {shown}, compared with {self._stored()}; {remedy}. If the "
+            f"change is intended, run {self._update}, but a run cannot resume on a corpus whose tokens have changed "
+            "(docs/guides/data.md#change-the-data-of-a-run)"
+        )
+
+
+def _zero_filled(files: Sequence[TokenFile]) -> Iterator[str]:
+    """Name the scanned files with a long run of zeros, as a stopped writer leaves in a file of its final size."""
+    for file in files:
+        start, length = file.zeros or (0, 0)
+        if length >= min(_MOST_ZEROS, max(_FEWEST_IDS, file.tokens // 10)):
+            yield (
+                f"{file.path} has {length:,} zeros in a row among its {file.tokens:,} ids, from byte "
+                f"{file.offset + start * file.width:,} on, so it was not written in full; write or copy it again"
+            )
+
+
+def _repeated_text(files: Sequence[TokenFile]) -> Iterator[str]:
+    """Name two sets of scanned files with the same tokens, such as a merged file and its parts."""
+    distinct = {file.sha256: file for file in files if file.sums and file.tokens}
+    for one, other in _equal_groups(list(distinct.values())):
+        if (tokens := _totals(one)[0]) >= _FEWEST_IDS:
+            first, second = (_named(file.path for file in group) for group in (one, other))
+            yield (
+                f"the {tokens:,} tokens of {first} are also in {second}, so the text counts twice and held-out "
+                "documents are trained on; move one copy away, or select the other with a glob pattern"
+            )
+            return
+
+
+def _incomplete(path: str | Path) -> Iterator[str]:
+    if found := unfinished_copies(path):
+        yield (
+            f"{path} may lack files, because it has unfinished copies or dead links ({_named(found)}); finish the copy, "
+            "or remove them"
+        )
+
+
+def _equal_groups(files: Sequence[TokenFile]) -> Iterator[tuple[Group, Group]]:
+    """Compare single files, folders and numbered series with each other, and with the rest of each folder above."""
+    folders: dict[Path, list[TokenFile]] = defaultdict(list)
+    series: dict[tuple[Path, str], list[TokenFile]] = defaultdict(list)
+    for file in files:
+        series[file.path.parent, re.sub(r"\d+", "0", file.path.name)].append(file)
+        for folder in file.path.parents:
+            folders[folder].append(file)
+    # Totals are doubled, so that a folder finds a group that is half of it.
+    by_double: dict[tuple[int, ...], list[Group]] = defaultdict(list)
+    candidates = [*folders.values(), *series.values(), *([file] for file in files)]
+    for group in dict.fromkeys(map(frozenset, candidates)):
+        by_double[_totals([*group, *group])].append(group)
+    for whole in map(frozenset, folders.values()):
+        yield from ((half, whole - half) for half in by_double.get(_totals(whole), ()) if half < whole)
+    for groups in by_double.values():
+        yield from ((one - other, other - one) for one, other in combinations(groups, 2))
+
+
+def _totals(files: Iterable[TokenFile]) -> tuple[int, ...]:
+    tokens, *sums = map(sum, zip(*((file.tokens, *file.sums) for file in files), strict=True))
+    return tokens, *(each % MODULUS for each in sums)
+
+
+def _named(paths: Iterable[Path]) -> str:
+    return first_names(sorted(map(str, paths)), _NAMED_FILES)
