@@ -1,4 +1,4 @@
-"""The totals of an island's token account, as events and reports carry them."""
+"""The figures that events and reports carry, and their text: token counts, held-out losses and perplexities."""
 
 import math
 import sys
@@ -8,8 +8,6 @@ from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
 from msgspec import Struct
-
-# JOINED figures
 
 Cause = Literal[
     "crash", "stop", "stale", "overwrite", "non_finite", "rejected", "duplicate", "run_ended", "rollback", "fork"
@@ -86,10 +84,6 @@ def total(islands: Iterable[TokenCounts]) -> TokenCounts:
     return whole
 
 
-# JOINED scores
-# Held-out loss and perplexity, as recorded and as printed.
-
-
 class Score(NamedTuple):
     """A mean loss in nats per token, and the number of tokens."""
 
@@ -97,7 +91,7 @@ class Score(NamedTuple):
     tokens: int
 
 
-def combined(parts: Collection[Score]) -> Score:
+def _combined(parts: Collection[Score]) -> Score:
     """Return the mean over all tokens of ``parts``."""
     tokens = sum(part.tokens for part in parts)
     return Score(sum(part.loss * part.tokens for part in parts) / tokens, tokens)
@@ -111,7 +105,7 @@ def mixture_loss(losses: Mapping[str, float], weights: Mapping[str, float]) -> f
 
 def mixture_score(sources: Mapping[str, Score], weights: Mapping[str, float]) -> Score:
     """Return the held-out loss of a mixture, and all scored tokens. A separate corpus has no weights."""
-    plain = combined(sources.values())
+    plain = _combined(sources.values())
     loss = mixture_loss({name: score.loss for name, score in sources.items()}, weights)
     return plain if loss is None else Score(loss, plain.tokens)
 
@@ -130,7 +124,7 @@ def scores(loss: float | None) -> dict[str, float | None]:
 
 
 def describe(loss: float | None, step: int) -> str:
-    """Format a result for the terminal."""
+    """Format a held-out loss for the terminal."""
     return f"held-out loss at step {step}: {with_perplexity(loss)}"
 
 

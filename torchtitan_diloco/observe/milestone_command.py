@@ -1,7 +1,8 @@
-"""Run ``milestones.command`` for each new milestone in a folder, one at a time.
+"""Run ``milestones.command`` for each new milestone of the hub or of an island, one at a time.
 
-A thread follows the folder, so whoever writes the milestones never waits for the command. ``command.json`` records how far
-it has come, so that the next hub or job repeats a command that was interrupted.
+A thread follows the folder, so the writer of the milestones never waits for the command. ``command.json`` records the
+progress, so that the next hub or job repeats a command that was interrupted. The command gets the user's own environment,
+without the variables of the training job.
 """
 
 import fcntl
@@ -49,8 +50,17 @@ from torchtitan_diloco.util.runtime import report_only, start_thread, threading,
 
 logger = logging.getLogger(__name__)
 
-# JOINED command_environment
-# The environment of ``milestones.command``: the user's own, without the variables of the training job.
+SETTING = "milestones.command"
+ALERT = MILESTONE_COMMAND
+POLL_S = 2.0
+_STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+_SIGNALLED = {code for number in _STOP_SIGNALS for code in (-number, 128 + number)}
+"""The exit codes of a command that such a signal has ended. A shell adds 128 to the signal of its child."""
+
+Finish = Callable[[Callable[[], object]], None]
+
+HANDS_OVER = "TORCHTITAN_DILOCO_HANDS_OVER"
+"""Set by a job script that submits a small job for the commands that remain at the run's end."""
 
 OF_THE_TRAINER = (
     "RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "ROLE_NAME", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE",
@@ -70,45 +80,10 @@ OF_THE_GPUS = ("ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINA
 _SBATCH = '#!/bin/sh\nunset CUDA_VISIBLE_DEVICES\nPATH={path}\nexec {sbatch} "$@"\n'
 
 
-def login_variables(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that the user's login and setup lines have set, as far as their names tell."""
-    dropped = (*OF_THE_TRAINER, *(OF_THE_JOB if "SLURM_JOB_ID" in variables else ()))
-    return {
-        name: text
-        for name, text in variables.items()
-        if name.startswith(OF_THE_LOGIN) or not name.startswith(dropped)
-    }
-
-
-@contextmanager
-def without_gpus(variables: Mapping[str, str]) -> Iterator[dict[str, str]]:
-    """Yield an environment that hides this node's GPUs from a command, but not theirs from the jobs that it submits.
-
-    sbatch passes its environment on, so a wrapper in front of it removes the variable again. Raises OSError.
-    """
-    hidden = {name: text for name, text in variables.items() if name not in OF_THE_GPUS}
-    hidden["CUDA_VISIBLE_DEVICES"] = ""
-    path = variables.get("PATH", os.defpath)
-    if (sbatch := shutil.which("sbatch", path=path)) is None:
-        yield hidden
-        return
-    with TemporaryDirectory(prefix="diloco-command-", ignore_cleanup_errors=True) as folder:
-        wrapper = Path(folder, "sbatch")
-        wrapper.write_bytes(os.fsencode(_SBATCH.format(path=shlex.quote(path), sbatch=shlex.quote(sbatch))))
-        wrapper.chmod(0o700)
-        yield hidden | {"PATH": f"{folder}{os.pathsep}{path}"}
-
-
-# JOINED milestone_command
-
-SETTING = "milestones.command"
-ALERT = MILESTONE_COMMAND
-POLL_S = 2.0
-_STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-_SIGNALLED = {code for number in _STOP_SIGNALS for code in (-number, 128 + number)}
-"""The exit codes of a command that such a signal has ended. A shell adds 128 to the signal of its child."""
-
-Finish = Callable[[Callable[[], object]], None]
+def runs_at_island(config: RunConfig) -> bool:
+    """Return whether the island of this configuration runs the command."""
+    is_chosen = config.milestones.island == config.island.id
+    return bool(config.milestones.command) and is_chosen and not config.hub_holds_model
 
 
 class Publisher:
@@ -146,6 +121,93 @@ class Publisher:
         return [one for one in self.usable() if one.time > progress.done]
 
 
+class HubPublisher(Publisher):
+    """The hub with the folder ``root``. While it runs, it reads the alert from ``command.json`` itself."""
+
+    def __init__(self, root: Path, is_stopping: Callable[[], object] = lambda: False) -> None:
+        super().__init__(HubPaths(root).milestones, is_stopping)
+        self._root = root
+
+    def report(self, alert: str) -> None:
+        """Correct the last report of a hub that has stopped."""
+        if (stored := load_hub_report(self._root)) is None or stored.running:
+            return
+        stored.alerts.pop(ALERT, None)
+        if alert:
+            stored.alerts[ALERT] = f"the hub: {alert}"
+        with suppress(OSError):  # the report only informs `status`
+            save_hub_report(self._root, stored)
+
+
+class IslandPublisher(Publisher):
+    """The island with the folder ``island``. Create it before the trainer saves a checkpoint."""
+
+    def __init__(
+        self,
+        config: RunConfig,
+        island: Path,
+        is_stopping: Callable[[], object] = lambda: False,
+        *,
+        hides_gpus: bool = False,
+    ) -> None:
+        self._checkpoints = island / config.checkpoint.folder
+        super().__init__(self._checkpoints / MILESTONES, is_stopping)
+        self.hides_gpus = hides_gpus
+        self._island = island
+        self._id = config.island.id
+        self._resumed = self._latest_save()
+
+    def knows_history(self) -> bool:
+        """Wait for this job's first checkpoint, since another site may have rolled back or overtaken the run."""
+        return self._latest_save() != self._resumed
+
+    def lacks_final_model(self) -> bool:
+        if read_news(self._island).has_missed_end:
+            return True
+        # An island that has only found the run finished gives a reason. So does one that has saved only its final model.
+        state = read_state(self._island)
+        if state is None or state.state != "done" or not state.reason:
+            return False
+        newest = next((marker for _, marker in complete_checkpoints(self._checkpoints)), None)
+        return newest is None or newest.is_resumable
+
+    def usable(self) -> list[Milestone]:
+        newest = newest_state(self._checkpoints)
+        known = KnownHistory.of(self._island, newest)
+        rollbacks = [*requested_rollbacks(RunPaths.of_island(self._island).path), *rollbacks_of(newest or {})]
+        return [
+            one
+            for one in super().usable()
+            if not (one.outer and (known.has_lost(one.outer) or is_discarded(one.outer, rollbacks, one.step)))
+        ]
+
+    def describe_lack(self) -> str:
+        """Say what the user has to do if this island ``lacks_final_model``."""
+        text = (
+            f"{SETTING} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
+            "a site that has it"
+        )
+        rollbacks = requested_rollbacks(RunPaths.of_island(self._island).path)
+        begun = (progress_in(self.folder) or Progress()).begun
+        steps = [str(step) for step, state in begun.items() if state and is_discarded(state, rollbacks, step)]
+        if steps:
+            text += f". It has run here for step {', '.join(steps)}, which a rollback has discarded; remove those results"
+        return text
+
+    def report(self, alert: str) -> None:
+        if (state := read_state(self._island)) is None:
+            return
+        if self.lacks_final_model():
+            alert = "; ".join(filter(None, [self.describe_lack(), alert]))
+        # The alert only informs `status`, and the disk may be full.
+        with suppress(OSError), closing(Trace(self._island, self._id, state.incarnation)) as trace:
+            trace.step = state.step
+            trace.alert(ALERT, alert)
+
+    def _latest_save(self) -> tuple[int, int] | None:
+        return next(((one.number, one.step) for _, one in complete_checkpoints(self._checkpoints)), None)
+
+
 @contextmanager
 def following(config: MilestonesConfig, publisher: Publisher, *, by_hand: bool = False) -> Iterator[Finish]:
     """Run the command, if there is one, for the new milestones. Leaving the context kills it, and reports what is left.
@@ -171,7 +233,7 @@ class MilestoneCommand:
         self._config = config
         self._publisher = publisher
         self._folder = publisher.folder
-        self._environment = login_variables(os.environ)
+        self._environment = _login_variables(os.environ)
         usable = publisher.usable()
         times = [0.0, *(one.time for one in usable)]
         stored = progress_in(self._folder)
@@ -202,11 +264,12 @@ class MilestoneCommand:
         self._is_finishing.set()
         self._kill()
         self._thread.join(POLL_S)  # it records that a milestone of the last moment is still new
-        with suppress(OSError):
+        with suppress(
+            OSError
+        ):  # a failing disk must not disturb the shutdown; the next start repeats the command
             if self._publisher.lacks_final_model():  # so that no job is submitted for the milestones here
-                self._progress.done = max(
-                    [self._progress.done, *(m.time for m in list_milestones(self._folder))]
-                )
+                times = [one.time for one in list_milestones(self._folder)]
+                self._progress.done = max([self._progress.done, *times])
                 self._save()
             steps = ", ".join(str(one.step) for one in self._publisher.waiting(self._progress))
             left = steps and (
@@ -308,13 +371,9 @@ class MilestoneCommand:
                     self._kill()
 
         watcher = start_thread("milestone-watch", watch, on_failure=report_only)
+        context = _without_gpus(variables) if self._publisher.hides_gpus else nullcontext(variables)
         try:
-            with (
-                open(MilestonesPaths(self._folder).log, "ab", buffering=0) as log,
-                without_gpus(variables)
-                if self._publisher.hides_gpus
-                else nullcontext(variables) as environment,
-            ):
+            with open(MilestonesPaths(self._folder).log, "ab", buffering=0) as log, context as environment:
                 log.write(f"---- step {milestone.step}, {datetime.now():%F %T}\n".encode())
                 result = run_command(
                     self._config.command, environment, timeout, output=log, on_start=self._started
@@ -334,7 +393,7 @@ class MilestoneCommand:
         self._child = child
         if self._is_closed.is_set():
             self._kill()
-        with suppress(OSError):
+        with suppress(OSError):  # the command may have ended already
             os.setpriority(os.PRIO_PGRP, child.pid, 19)
             Path(f"/proc/{child.pid}/oom_score_adj").write_text("1000")
 
@@ -380,99 +439,30 @@ def _locked(file: Path) -> Iterator[bool]:
         yield is_ours
 
 
-# JOINED publishers
-# Where the hub and an island keep the milestones for ``milestones.command``, and where its alert goes.
-
-HANDS_OVER = "TORCHTITAN_DILOCO_HANDS_OVER"
-"""Set by a job script that submits a small job for the commands that remain at the run's end."""
-
-
-def runs_at_island(config: RunConfig) -> bool:
-    """Return whether the island of this configuration runs the command."""
-    is_chosen = config.milestones.island == config.island.id
-    return bool(config.milestones.command) and is_chosen and not config.hub_holds_model
+def _login_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that the user's login and setup lines have set, as far as their names tell."""
+    dropped = (*OF_THE_TRAINER, *(OF_THE_JOB if "SLURM_JOB_ID" in variables else ()))
+    return {
+        name: text
+        for name, text in variables.items()
+        if name.startswith(OF_THE_LOGIN) or not name.startswith(dropped)
+    }
 
 
-class HubPublisher(Publisher):
-    """The hub with the folder ``root``. While it runs, it reads the alert from ``command.json`` itself."""
+@contextmanager
+def _without_gpus(variables: Mapping[str, str]) -> Iterator[dict[str, str]]:
+    """Yield an environment that hides this node's GPUs from a command, but not theirs from the jobs that it submits.
 
-    def __init__(self, root: Path, is_stopping: Callable[[], object] = lambda: False) -> None:
-        super().__init__(HubPaths(root).milestones, is_stopping)
-        self._root = root
-
-    def report(self, alert: str) -> None:
-        """Correct the last report of a hub that has stopped."""
-        if (stored := load_hub_report(self._root)) is None or stored.running:
-            return
-        stored.alerts.pop(ALERT, None)
-        stored.alerts |= {ALERT: f"the hub: {alert}"} if alert else {}
-        with suppress(OSError):
-            save_hub_report(self._root, stored)
-
-
-class IslandPublisher(Publisher):
-    """The island with the folder ``island``. Create it before the trainer saves a checkpoint."""
-
-    def __init__(
-        self,
-        config: RunConfig,
-        island: Path,
-        is_stopping: Callable[[], object] = lambda: False,
-        *,
-        hides_gpus: bool = False,
-    ) -> None:
-        self._checkpoints = island / config.checkpoint.folder
-        super().__init__(self._checkpoints / MILESTONES, is_stopping)
-        self.hides_gpus = hides_gpus
-        self._island = island
-        self._id = config.island.id
-        self._resumed = self._latest_save()
-
-    def knows_history(self) -> bool:
-        """Wait for this job's first checkpoint, since another site may have rolled back or overtaken the run."""
-        return self._latest_save() != self._resumed
-
-    def lacks_final_model(self) -> bool:
-        if read_news(self._island).has_missed_end:
-            return True
-        # An island that has only found the run finished gives a reason. So does one that has saved only its final model.
-        state = read_state(self._island)
-        if state is None or state.state != "done" or not state.reason:
-            return False
-        newest = next((marker for _, marker in complete_checkpoints(self._checkpoints)), None)
-        return newest is None or newest.is_resumable
-
-    def usable(self) -> list[Milestone]:
-        newest = newest_state(self._checkpoints)
-        known = KnownHistory.of(self._island, newest)
-        rollbacks = [*requested_rollbacks(RunPaths.of_island(self._island).path), *rollbacks_of(newest or {})]
-        return [
-            one
-            for one in super().usable()
-            if not (one.outer and (known.has_lost(one.outer) or is_discarded(one.outer, rollbacks, one.step)))
-        ]
-
-    def describe_lack(self) -> str:
-        """Say what the user has to do if this island ``lacks_final_model``."""
-        text = (
-            f"{SETTING} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
-            "a site that has it"
-        )
-        rollbacks = requested_rollbacks(RunPaths.of_island(self._island).path)
-        begun = (progress_in(self.folder) or Progress()).begun
-        steps = [str(step) for step, state in begun.items() if state and is_discarded(state, rollbacks, step)]
-        if steps:
-            text += f". It has run here for step {', '.join(steps)}, which a rollback has discarded; remove those results"
-        return text
-
-    def report(self, alert: str) -> None:
-        if (state := read_state(self._island)) is None:
-            return
-        if self.lacks_final_model():
-            alert = "; ".join(filter(None, [self.describe_lack(), alert]))
-        with suppress(OSError), closing(Trace(self._island, self._id, state.incarnation)) as trace:
-            trace.step = state.step
-            trace.alert(ALERT, alert)
-
-    def _latest_save(self) -> tuple[int, int] | None:
-        return next(((one.number, one.step) for _, one in complete_checkpoints(self._checkpoints)), None)
+    sbatch passes its environment on, so a wrapper in front of it removes the variable again. Raises OSError.
+    """
+    hidden = {name: text for name, text in variables.items() if name not in OF_THE_GPUS}
+    hidden["CUDA_VISIBLE_DEVICES"] = ""
+    path = variables.get("PATH", os.defpath)
+    if (sbatch := shutil.which("sbatch", path=path)) is None:
+        yield hidden
+        return
+    with TemporaryDirectory(prefix="diloco-command-", ignore_cleanup_errors=True) as folder:
+        wrapper = Path(folder, "sbatch")
+        wrapper.write_bytes(os.fsencode(_SBATCH.format(path=shlex.quote(path), sbatch=shlex.quote(sbatch))))
+        wrapper.chmod(0o700)
+        yield hidden | {"PATH": f"{folder}{os.pathsep}{path}"}

@@ -1,4 +1,4 @@
-"""Read and summarize events.jsonl and state.json, during or after a run. Does not import torch."""
+"""Read an island's events, its state and the record of its Slurm chain, during or after a run. Does not import torch."""
 
 import json
 import math
@@ -19,8 +19,6 @@ from torchtitan_diloco.observe.summary.builder import SURVIVABLE, SummaryBuilder
 from torchtitan_diloco.store.events import describe_wait
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 from torchtitan_diloco.util.files import write_whole
-
-# JOINED reading
 
 Event = dict[str, Any]
 
@@ -43,6 +41,13 @@ NEEDED: Mapping[str, tuple[str, ...]] = {
 }
 """Required fields by event kind. Fields in `NUMBERS` must be numeric if present."""
 
+UNMERGED: Final = "unmerged"
+"""The phase of an island that left because its work was no longer merged, although that of this launch once was."""
+NEVER_MERGED: Final = "never merged"
+"""The phase of an island that left because none of this launch's work was merged."""
+HUB = "hub"
+SHORT_JOB = "short job"
+
 
 class EventTail:
     """Follows one append-only JSON-lines file; every call of `read` yields what was added since the last one.
@@ -55,8 +60,9 @@ class EventTail:
         """Start ``last`` bytes before the end of the file, or at its beginning if None."""
         self.path = Path(path)
         self.torn = 0
-        skips = last is not None and self.path.exists()
-        self._offset = max(0, self.path.stat().st_size - (last or 0)) if skips else 0
+        self._offset = 0
+        if last is not None and self.path.exists():
+            self._offset = max(0, self.path.stat().st_size - last)
 
     def seek(self, offset: int) -> None:
         """Continue at this byte of the file."""
@@ -104,6 +110,32 @@ def _lines_with(words: Iterable[bytes], block: bytes) -> list[bytes]:
     return [found[begin] for begin in sorted(found)]
 
 
+def _is_event(event: Event) -> bool:
+    kind = event.get("event")
+    if not isinstance(kind, str) or not _has_numbers(event):
+        return False
+    changes = event.get("changes", {})
+    return isinstance(changes, dict) and all(event.get(name) is not None for name in NEEDED.get(kind, ()))
+
+
+def _has_numbers(value: Mapping[str, Any]) -> bool:
+    for number in map(value.get, NUMBERS):
+        if number is not None and not (isinstance(number, int | float) and math.isfinite(number)):
+            return False
+    return True
+
+
+def _json_object(line: bytes) -> Event | None:
+    try:
+        value = msgspec.json.decode(line)
+    except ValueError:
+        try:
+            value = json.loads(line)  # which is slower, but accepts the NaN that Python writes
+        except ValueError:
+            return None
+    return value if isinstance(value, dict) else None
+
+
 def latest_event(path: Path, matches: Callable[[Event], bool]) -> Event | None:
     """Return the last event of a log that ``matches``. The time grows with its distance from the end, not with the log."""
     size = path.stat().st_size if path.exists() else 0
@@ -115,7 +147,7 @@ def latest_event(path: Path, matches: Callable[[Event], bool]) -> Event | None:
         nbytes *= 8
 
 
-def run_events(run: Path) -> Iterator[dict[str, Any]]:
+def run_events(run: Path) -> Iterator[Event]:
     """Yield the events in a run folder, one island after another."""
     for folder in RunPaths(run).island_folders().values():
         yield from EventTail(IslandPaths(folder).events).read()
@@ -157,14 +189,6 @@ class IslandState:
     """Where the island stopped; "guard" after too many rejected deltas."""
     cause: str = ""
     """`HUB` if the hub was down or refused the island, or `SHORT_JOB`. Queued job scripts act on phases, not on this."""
-
-
-UNMERGED: Final = "unmerged"
-"""The phase of an island that left because its work was no longer merged, although that of this launch once was."""
-NEVER_MERGED: Final = "never merged"
-"""The phase of an island that left because none of this launch's work was merged."""
-HUB = "hub"
-SHORT_JOB = "short job"
 
 
 def read_state(island_folder: str | Path) -> IslandState | None:
@@ -307,7 +331,10 @@ class IslandFigures:
             elif kind == "amend":
                 self.amended |= event["changes"].keys()
             elif kind == "start":
-                self.ended, self.error, self.disk_full, self._gap_s = False, "", False, 0.0
+                self.ended = False
+                self.error = ""
+                self.disk_full = False
+                self._gap_s = 0.0
             elif kind == "end":
                 self.ended = True
                 self.current_step = int(event.get("step") or self.current_step)
@@ -337,7 +364,8 @@ class IslandFigures:
         if isinstance(loss, int | float):
             self.first_loss = float(loss) if self.first_loss is None else self.first_loss
             self.last_loss = float(loss)
-        incarnation, now = str(event.get("incarnation")), float(event["t"])
+        incarnation = str(event.get("incarnation"))
+        now = float(event["t"])
         first, last = self._inner_since.get(incarnation, (now, now))
         self._inner_since[incarnation] = (first, now)
         self.last_inner = now
@@ -451,38 +479,8 @@ def current_step(island_folder: str | Path) -> int:
     return figures.current_step or read_island(island_folder).current_step
 
 
-def _is_event(event: Event) -> bool:
-    kind = event.get("event")
-    if not isinstance(kind, str) or not _has_numbers(event):
-        return False
-    changes = event.get("changes", {})
-    return isinstance(changes, dict) and all(event.get(name) is not None for name in NEEDED.get(kind, ()))
-
-
-def _has_numbers(value: Mapping[str, Any]) -> bool:
-    for number in map(value.get, NUMBERS):
-        if number is not None and not (isinstance(number, int | float) and math.isfinite(number)):
-            return False
-    return True
-
-
-def _json_object(line: bytes) -> Event | None:
-    try:
-        value = msgspec.json.decode(line)
-    except ValueError:
-        try:
-            value = json.loads(line)  # which is slower, but accepts the NaN that Python writes
-        except ValueError:
-            return None
-    return value if isinstance(value, dict) else None
-
-
-# JOINED chain_record
-# What the operator has done to an island's Slurm chain since its latest job started. `status` does not ask Slurm.
-
-
 class ChainRecord(msgspec.Struct, frozen=True):
-    """An island's jobs after the latest `slurm submit`, `drain` or `cancel`.
+    """An island's jobs after the latest `slurm submit`, `drain` or `cancel`. `status` reads this and does not ask Slurm.
 
     Attributes:
         at: The time of that command, in epoch seconds.
@@ -541,7 +539,7 @@ def is_chain_stopped(folder: Path, incarnation: str | None = None) -> bool:
 
     The default is the latest incarnation.
     """
-    with suppress(OSError):
+    with suppress(OSError):  # an unreadable folder shows no stop
         record = read_chain(folder)
         if IslandPaths(folder).stop.exists():
             return True

@@ -1,4 +1,7 @@
-"""The Weights & Biases identity of an island: one W&B run across restarts, and a new one after each rollback."""
+"""An island's Weights & Biases run: the same one across restarts, and a new one after each rollback.
+
+The new run gets the steps that survive the rollback from a local copy of the metrics.
+"""
 
 import json
 import logging
@@ -16,11 +19,15 @@ from torchtitan_diloco.util.files import Lines, write_whole
 
 logger = logging.getLogger(__name__)
 
-# JOINED wandb_run
-
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 SELECTORS = ("WANDB_RESUME_FROM", "WANDB_FORK_FROM")
 """Variables that select a W&B run by themselves."""
+
+POINTS = 2000
+"""Limit on the points that are copied per curve, because the island waits meanwhile."""
+
+Steps = dict[int, dict[str, Any]]
+"""Step -> metrics, in ascending order."""
 
 
 @dataclass(slots=True)
@@ -49,11 +56,13 @@ class WandbWriter:
 
         The user's own variables take precedence. An id or a name that several runs would share gets a suffix.
         """
-        env, (token, group) = os.environ, self._identity()
+        env = os.environ
+        token, group = self._identity()
         writer = island_name(self.island) + ("" if self.rank is None else f"-rank-{self.rank}")
         suffix = f"-{writer}" if self.islands > 1 or self.island > 0 or self.rank is not None else ""
         later = f"-rollback-{self.rollbacks}" if self.rollbacks else ""
-        name, run_id = env.get("WANDB_RUN_NAME") or env.get("WANDB_NAME"), env.get("WANDB_RUN_ID")
+        name = env.get("WANDB_RUN_NAME") or env.get("WANDB_NAME")
+        run_id = env.get("WANDB_RUN_ID")
         variables = {
             "WANDB_RUN_GROUP": env.get("WANDB_RUN_GROUP") or group,
             "WANDB_RUN_NAME": (name + suffix if name else f"{self.run_name}-{writer}") + later,
@@ -73,13 +82,15 @@ class WandbWriter:
 
     def _identity(self) -> tuple[str, str]:
         """Return the id prefix and the group. Job names are reused, so an id derived from one would resume another run."""
+        # A missing or damaged file gets a new identity.
         with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
             stored = json.loads(self.path.read_text())
             self.rollbacks = max(self.rollbacks, int(stored.get("rollbacks", 0)))
             return str(stored["token"]), str(stored["group"])
         run_id = os.environ.get(RUN_ID, self.run_name)
         if run_id == self.run_name:
-            token, group = uuid.uuid4().hex[:12], self.run_name
+            token = uuid.uuid4().hex[:12]
+            group = self.run_name
         else:
             token = uuid.uuid5(uuid.NAMESPACE_OID, run_id).hex[:12]
             group = f"{self.run_name}-{run_id[:8]}"
@@ -87,11 +98,9 @@ class WandbWriter:
         return token, group
 
     def _store(self, token: str, group: str) -> None:
-        identity = {
-            "token": token,
-            "group": group,
-            **({"rollbacks": self.rollbacks} if self.rollbacks else {}),
-        }
+        identity: dict[str, str | int] = {"token": token, "group": group}
+        if self.rollbacks:
+            identity["rollbacks"] = self.rollbacks
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             write_whole(self.path, [json.dumps(identity).encode()])
@@ -116,18 +125,8 @@ def exported(variables: Mapping[str, str]) -> Iterator[None]:
         os.environ.update(before)
 
 
-# JOINED metric_history
-# A local copy of the metrics sent to W&B, from which a new W&B run gets the steps that survive a rollback.
-
-POINTS = 2000
-"""Limit on the points that are copied per curve, because the island waits meanwhile."""
-
-Steps = dict[int, dict[str, Any]]
-"""Step -> metrics, in ascending order."""
-
-
 class MetricHistory:
-    """One JSON line per call of the logger."""
+    """The local copy of the metrics sent to W&B, with one JSON line per call of the logger."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -142,7 +141,7 @@ class MetricHistory:
     def read(self) -> Steps:
         """Return the latest values of each step. Damaged lines are left out."""
         steps: Steps = {}
-        with suppress(OSError), self._path.open("rb") as file:
+        with suppress(OSError), self._path.open("rb") as file:  # nothing may have been logged yet
             for line in file:
                 with suppress(ValueError, TypeError):
                     step, metrics = json.loads(line)
@@ -151,7 +150,7 @@ class MetricHistory:
 
     def replace(self, steps: Steps) -> None:
         self.close()
-        with suppress(OSError):
+        with suppress(OSError):  # a full disk must not stop the rollback
             write_whole(self._path, (json.dumps(item).encode() + b"\n" for item in steps.items()))
 
     def close(self) -> None:

@@ -1,5 +1,6 @@
 """A reader continues from a stored summary, and gets what it would get from the whole log."""
 
+import ast
 import functools
 import json
 import shutil
@@ -163,7 +164,7 @@ def test_a_job_that_outlives_an_update_of_its_code_stores_nothing_for_the_new_co
 ) -> None:
     folder = tmp_path / "package/observe/summary"
     folder.mkdir(parents=True)
-    monkeypatch.setattr(island_log, "__file__", str(folder / "cache.py"))
+    monkeypatch.setattr(island_log, "__file__", str(folder / "island_log.py"))
     identify = island_log._code.__wrapped__
     monkeypatch.setattr(island_log, "_code", functools.cache(identify))
     job = IslandLog(path.parent, 0, is_own=True)
@@ -213,3 +214,28 @@ def test_a_job_learns_from_the_summary_that_it_has_followed_a_rollback(
     assert not has_pending_request(path.parent)
     assert read(path) == from_scratch(path)
     assert sum(decoded) == path.stat().st_size
+
+
+def test_the_fingerprint_covers_the_code_that_builds_summaries() -> None:
+    package = Path(island_log.__file__).parents[2]
+    matches = {pattern: set(package.glob(pattern)) for pattern in island_log._SOURCES}
+    assert [pattern for pattern, files in matches.items() if not files] == []
+    covered = set().union(*matches.values())
+    # These give only the defaults of reports and the text of a hub's alerts, which no stored summary has.
+    unrelated = {package / "config/schema/monitoring.py", package / "util/units.py"}
+    assert imported_files(package / "observe/summary/builder.py", package) - covered == unrelated
+
+
+def imported_files(first: Path, package: Path) -> set[Path]:
+    """Return the package's files that ``first`` imports, directly or through other files in observe/."""
+    found = {first}
+    unread = [first]
+    while unread:
+        for node in ast.walk(ast.parse(unread.pop().read_text())):
+            if isinstance(node, ast.ImportFrom) and node.module:
+                module = package.parent.joinpath(*node.module.split("."))
+                candidates = [module, *(module / alias.name for alias in node.names)]
+                new = {file for each in candidates if (file := each.with_suffix(".py")).is_file()} - found
+                found |= new
+                unread += [file for file in new if file.is_relative_to(package / "observe")]
+    return found

@@ -42,7 +42,7 @@ SURVIVABLE = ("fork", "checkpoint", "amend")
 class SummaryBuilder(Struct):
     """Keeps ``summary`` up to date, with at most ``points`` samples per curve.
 
-    Its fields are its whole state, so that ``summary.cache`` can store it and a later process can continue.
+    Its fields are its whole state, so that ``island_log`` can store it and a later process can continue.
     """
 
     island: int

@@ -1,4 +1,8 @@
-"""Follow the event logs in a run folder, without writing to it."""
+"""Assemble the view of a run from its folders: the islands' event logs, and the reports that a hub stores.
+
+A hub stores its own report and state, and one file per island with its copy of that island's report. Only the ``save_*``
+functions, which are for the hub, write to the folder.
+"""
 
 import logging
 import multiprocessing
@@ -46,8 +50,224 @@ from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 
-# JOINED rollbacks
-# Correct the reports of islands that have yet to follow a rollback, or that the hub has retired or finds unmerged.
+PARALLEL_BYTES = 32 << 20
+"""Unread bytes of event logs above which several processes read them."""
+PROCESSES = 4
+
+MOST_LOGS = 4
+"""The earlier logs that are kept apart. A late report from one of them, or its return from a backup, counts only once."""
+
+T = TypeVar("T")
+
+
+class NotARun(UserError):
+    """The path holds neither events nor a hub's reports."""
+
+
+class RunFolder:
+    """A run folder. For islands at other sites it uses the reports stored by a hub, if there is one here."""
+
+    def __init__(self, path: Path, points: int = POINTS, now: Callable[[], float] = time.time) -> None:
+        self._path = path
+        self._points = points
+        self._now = now
+        self._logs: dict[int, IslandLog] = {}
+
+    def read(self) -> Run:
+        """Return the run, which is valid until the next call. Raises UserError."""
+        try:
+            self._update()
+            stored = load_reports(self._path) | load_reports(RunPaths(self._path).hub)
+            now = self._now()
+            for i, log in self._logs.items():
+                # The hub's copy may have the history of a log that the island has lost.
+                report = log.report(now)
+                stored[i] = stored[i].followed_by(now, report) if i in stored else Received(now, report)
+            islands = dict(self._awaited(now)) | {i: received.aged(now) for i, received in stored.items()}
+        except OSError as error:
+            raise UserError(f"{error.filename or self._path} cannot be read: {error.strerror}") from None
+        path = self._path.resolve()
+        named = path.parent if path.name == RunPaths.hub and not self._logs else path
+        run = Run(os.fsencode(named.name).decode(errors="replace"), islands)
+        run.hub = load_hub_report(RunPaths(self._path).hub, now) or load_hub_report(self._path, now)
+        run.hub_state = load_hub_state(RunPaths(self._path).hub, now) or load_hub_state(self._path, now)
+        with suppress(OSError):  # the file exists only after a failure
+            run.lighthouse_alert = RunPaths(self._path).lighthouse_alert.read_text(errors="replace")
+        run.expect()
+        self._add_configuration(run)
+        self._add_corrections(run)
+        apply_rollbacks(run, requested_rollbacks(self._path))
+        mark_retired(run)
+        mark_unmerged(run)
+        if not run.islands:
+            raise NotARun(f"{self._path} has no {ANY_ISLAND.events}; {self._remedy()}")
+        return run
+
+    def _awaited(self, now: float) -> Iterator[tuple[int, IslandReport]]:
+        """Yield the islands that were submitted here, and whose first job has not written an event."""
+        for island, folder in RunPaths(self._path).island_folders().items():
+            chain = read_chain(folder)
+            if island not in self._logs and chain.at:
+                is_paused = is_chain_stopped(folder)
+                reason = "paused before its first job" if is_paused else "its first job has not started"
+                summary = Summary(state="stopped", reason=reason, is_chain_stopped=is_paused)
+                queued_s = max(1.0, now - chain.at)
+                yield island, IslandReport(summary, queued_s=queued_s, queue_s=chain.queue_s)
+
+    def _remedy(self) -> str:
+        if os.path.exists(self._path):
+            for parent in self._path.resolve().parents[:3]:
+                if RunPaths(parent).island_folders():
+                    return f"give the run's folder, {parent}"
+        elif re.fullmatch(r"[^/]+:\d+", str(self._path)):
+            return f"for a hub, write http://{self._path} or https://{self._path}"
+        return "give the folder of a run that has started, <job.dump_folder>/<job.name>, or its hub's URL"
+
+    def _update(self) -> None:
+        logs = self._logs = {
+            island: self._logs.get(island) or IslandLog(folder, island, self._points)
+            for island, folder in RunPaths(self._path).island_folders().items()
+            if IslandPaths(folder).events.exists()
+        }
+        for log in logs.values():
+            log.resume()
+        if _worth_forking(logs.values()):
+            processes = min(PROCESSES, len(logs), os.cpu_count() or 1)
+            with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
+                self._logs = dict(zip(logs, pool.map(IslandLog.update, logs.values()), strict=True))
+        else:
+            for log in logs.values():
+                log.update()
+
+    def _add_corrections(self, run: Run) -> None:
+        for island, folder in RunPaths(self._path).island_folders().items():
+            report = run.islands.get(island)
+            if report and ALL_REJECTED in report.summary.alerts:
+                report.pending_scale = unsent_scale(folder)
+
+    def _add_configuration(self, run: Run) -> None:
+        """Fill in what the events of older versions lack. Only `run` writes config.toml, so it is optional."""
+        with suppress(OSError, ValueError, LookupError, TypeError):  # the file may have any content
+            config = tomllib.loads(RunPaths(self._path).config.read_text("utf-8-sig"))
+            run.expect(int(config["semi_sync"]["num_islands"]))
+            sites = {table["id"]: str(table.get("site", "")) for table in config.get("islands", ())}
+            for island, report in run.islands.items():
+                report.summary.site = report.summary.site or sites.get(island) or None
+                report.summary.method = report.summary.method or str(config["semi_sync"]["method"])
+
+
+def _worth_forking(logs: Collection[IslandLog]) -> bool:
+    safe = threading.active_count() == 1
+    return safe and len(logs) > 1 and sum(log.backlog() for log in logs) > PARALLEL_BYTES
+
+
+def read_folders(*paths: Path) -> Run:
+    """Combine the folders that one run has at several sites, leaving out those without events. Raises UserError."""
+    views = []
+    for path in paths:
+        with suppress(NotARun):
+            views.append(RunFolder(path).read())
+    return combine(views)
+
+
+def combine(views: Sequence[Run]) -> Run:
+    """Combine several views of one run, taking each island from the view that knows the most about it."""
+    run = Run(views[0].name if views else "")
+    for view in views:
+        for island, report in view.islands.items():
+            reports = (run.islands.get(island, report), report)
+            run.islands[island] = max(reports, key=_knowledge)
+    run.hub = max(filter(None, (view.hub for view in views)), key=lambda hub: hub.at, default=None)
+    states = filter(None, (view.hub_state for view in views))
+    run.hub_state = max(states, key=lambda state: state.at, default=None)
+    run.lighthouse_alert = max((view.lighthouse_alert for view in views), default="")
+    run.expect()
+    apply_rollbacks(run)
+    mark_retired(run)
+    mark_unmerged(run)
+    return run
+
+
+def _knowledge(report: IslandReport) -> tuple[float, bool, bool]:
+    summary = report.summary
+    return summary.totals.t, summary.state != "unknown", bool(summary.package_version)
+
+
+class Received(msgspec.Struct):
+    """A report and its arrival, in epoch seconds on the hub's clock.
+
+    Attributes:
+        earlier: The last summaries of the logs that the island has lost, oldest first.
+    """
+
+    at: float
+    report: IslandReport
+    earlier: list[Summary] = []
+
+    def aged(self, now: float) -> IslandReport:
+        """Return the report as of ``now``, with the history of the earlier logs."""
+        summary = joined([*self.earlier, self.report.summary])
+        return replace(self.report, summary=summary, quiet_s=self.report.quiet_s + max(0.0, now - self.at))
+
+    def followed_by(self, at: float, report: IslandReport) -> "Received":
+        """Return the island's next report, which keeps this one if it is of another log."""
+        return Received(at, report, earlier_logs([*self.earlier, self.report.summary], report.summary.origin))
+
+
+def save_report(hub_folder: Path, island: int, received: Received) -> None:
+    """Raises OSError."""
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).island_report(island), [msgspec.json.encode(received)])
+
+
+def load_reports(hub_folder: Path) -> dict[int, Received]:
+    """Return the readable reports by island."""
+    found = {}
+    for island, path in HubPaths(hub_folder).island_reports().items():
+        try:
+            found[island] = msgspec.json.decode(path.read_bytes(), type=Received)
+        except (OSError, ValueError) as error:
+            logger.warning("ignoring %s: %s", path, error)
+    for summary in (received.report.summary for received in found.values()):
+        if summary.absent_publisher is None:
+            summary.absent_publisher = migrations.absent_publisher(summary.alerts.values())
+    return found
+
+
+def save_hub_report(hub_folder: Path, report: HubReport) -> None:
+    """Raises OSError."""
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).own_report, [msgspec.json.encode(report)])
+
+
+def load_hub_report(hub_folder: Path, now: float | None = None) -> HubReport | None:
+    """Return the report if there is a readable one. With ``now``, the age of its merge is brought up to date."""
+    report = _load(HubPaths(hub_folder).own_report, HubReport)
+    if report is not None and now is not None and report.merge_age_s is not None:
+        report.merge_age_s += max(0.0, now - report.at)
+    return report
+
+
+def save_hub_state(hub_folder: Path, state: HubState) -> None:
+    """Raises OSError."""
+    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
+    write_whole(HubPaths(hub_folder).run_report, [msgspec.json.encode(state)])
+
+
+def load_hub_state(hub_folder: Path, now: float) -> HubState | None:
+    """Return the state as of ``now`` if there is a readable one."""
+    state = _load(HubPaths(hub_folder).run_report, HubState)
+    return state and replace(state, age_s=max(0.0, now - state.at))
+
+
+def _load(path: Path, kind: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, ValueError) as error:
+        logger.warning("ignoring %s: %s", path, error)
+        return None
 
 
 def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
@@ -65,11 +285,13 @@ def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
 
 
 def mark_retired(run: Run) -> None:
+    """Correct the reports of the islands that the hub has retired."""
     for island in run.islands.keys() & (run.hub_state.retired if run.hub_state else ()):
         run.islands[island] = replace(run.islands[island], retired=True)
 
 
 def mark_unmerged(run: Run) -> None:
+    """Correct the reports of the islands that the hub finds unmerged."""
     for island, report in run.islands.items():
         if (watch := run.watch_of(island)) and watch.is_unmerged:
             run.islands[island] = replace(report, unmerged_s=watch.unmerged_s)
@@ -84,21 +306,12 @@ def rolled_back(island: int, summary: Summary, step: int) -> Summary:
     builder.roll_back(step)
     after.state = "stopped" if summary.state == "done" else summary.state
     if (counts := after.account) is not None:
-        lost = max(
-            counts.pending, min(summary.totals.tokens - after.totals.tokens, counts.merged + counts.pending)
-        )
+        discarded = summary.totals.tokens - after.totals.tokens
+        lost = max(counts.pending, min(discarded, counts.merged + counts.pending))
         counts.merged -= lost - counts.pending
-        counts.lost["rollback"], counts.sent = counts.lost.get("rollback", 0) + lost, []
+        counts.lost["rollback"] = counts.lost.get("rollback", 0) + lost
+        counts.sent = []
     return after
-
-
-# JOINED earlier_logs
-# Join the summaries of an island's event logs. An island begins a new log when it has lost its folder.
-
-MOST_LOGS = 4
-"""The earlier logs that are kept apart. A late report from one of them, or its return from a backup, counts only once."""
-
-T = TypeVar("T")
 
 
 def earlier_logs(logs: Sequence[Summary], origin: float | None) -> list[Summary]:
@@ -110,7 +323,10 @@ def earlier_logs(logs: Sequence[Summary], origin: float | None) -> list[Summary]
 
 
 def joined(logs: Sequence[Summary]) -> Summary:
-    """Return the last summary, with the counts, curves and faults of the earlier ones before its own."""
+    """Return the last summary, with the counts, curves and faults of the earlier ones before its own.
+
+    An island begins a new log, and thus a new summary, when it has lost its folder.
+    """
     return reduce(_continued, logs)
 
 
@@ -227,220 +443,3 @@ def _timeline(past: Summary, now: Summary, offset_s: float) -> Timeline:
         for cause, seconds in lost.items():
             timeline.add(cause, offset_s + begin, offset_s + begin + seconds)
     return timeline
-
-
-# JOINED stored
-# The hub's own report and state, and its copies of the islands' reports with one file per island.
-
-
-class Received(msgspec.Struct):
-    """A report and its arrival, in epoch seconds on the hub's clock.
-
-    Attributes:
-        earlier: The last summaries of the logs that the island has lost, oldest first.
-    """
-
-    at: float
-    report: IslandReport
-    earlier: list[Summary] = []
-
-    def aged(self, now: float) -> IslandReport:
-        """Return the report as of ``now``, with the history of the earlier logs."""
-        summary = joined([*self.earlier, self.report.summary])
-        return replace(self.report, summary=summary, quiet_s=self.report.quiet_s + max(0.0, now - self.at))
-
-    def followed_by(self, at: float, report: IslandReport) -> "Received":
-        """Return the island's next report, which keeps this one if it is of another log."""
-        return Received(at, report, earlier_logs([*self.earlier, self.report.summary], report.summary.origin))
-
-
-def save_report(hub_folder: Path, island: int, received: Received) -> None:
-    """Raises OSError."""
-    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
-    write_whole(HubPaths(hub_folder).island_report(island), [msgspec.json.encode(received)])
-
-
-def load_reports(hub_folder: Path) -> dict[int, Received]:
-    """Return the readable reports by island."""
-    found = {}
-    for island, path in HubPaths(hub_folder).island_reports().items():
-        try:
-            found[island] = msgspec.json.decode(path.read_bytes(), type=Received)
-        except (OSError, ValueError) as error:
-            logger.warning("ignoring %s: %s", path, error)
-    for summary in (received.report.summary for received in found.values()):
-        if summary.absent_publisher is None:
-            summary.absent_publisher = migrations.absent_publisher(summary.alerts.values())
-    return found
-
-
-def save_hub_report(hub_folder: Path, report: HubReport) -> None:
-    """Raises OSError."""
-    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
-    write_whole(HubPaths(hub_folder).own_report, [msgspec.json.encode(report)])
-
-
-def load_hub_report(hub_folder: Path, now: float | None = None) -> HubReport | None:
-    """Return the report if there is a readable one. With ``now``, the age of its merge is brought up to date."""
-    report = _load(HubPaths(hub_folder).own_report, HubReport)
-    if report is not None and now is not None and report.merge_age_s is not None:
-        report.merge_age_s += max(0.0, now - report.at)
-    return report
-
-
-def save_hub_state(hub_folder: Path, state: HubState) -> None:
-    """Raises OSError."""
-    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
-    write_whole(HubPaths(hub_folder).run_report, [msgspec.json.encode(state)])
-
-
-def load_hub_state(hub_folder: Path, now: float) -> HubState | None:
-    """Return the state as of ``now`` if there is a readable one."""
-    state = _load(HubPaths(hub_folder).run_report, HubState)
-    return state and replace(state, age_s=max(0.0, now - state.at))
-
-
-def _load(path: Path, kind: type[T]) -> T | None:
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=kind)
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except (OSError, ValueError) as error:
-        logger.warning("ignoring %s: %s", path, error)
-        return None
-
-
-# JOINED folder
-
-PARALLEL_BYTES = 32 << 20
-PROCESSES = 4
-
-
-class NotARun(UserError):
-    """The path holds neither events nor a hub's reports."""
-
-
-class RunFolder:
-    """A run folder. For islands at other sites it uses the reports stored by a hub, if there is one here."""
-
-    def __init__(self, path: Path, points: int = POINTS, now: Callable[[], float] = time.time) -> None:
-        self._path, self._points, self._now = path, points, now
-        self._logs: dict[int, IslandLog] = {}
-
-    def read(self) -> Run:
-        """Return the run, which is valid until the next call. Raises UserError."""
-        try:
-            self._update()
-            stored, now = load_reports(self._path) | load_reports(RunPaths(self._path).hub), self._now()
-            for i, log in self._logs.items():
-                # The hub's copy may have the history of a log that the island has lost.
-                report = log.report(now)
-                stored[i] = stored[i].followed_by(now, report) if i in stored else Received(now, report)
-            islands = dict(self._awaited(now)) | {i: received.aged(now) for i, received in stored.items()}
-        except OSError as error:
-            raise UserError(f"{error.filename or self._path} cannot be read: {error.strerror}") from None
-        path = self._path.resolve()
-        named = path.parent if path.name == RunPaths.hub and not self._logs else path
-        run = Run(os.fsencode(named.name).decode(errors="replace"), islands)
-        run.hub = load_hub_report(RunPaths(self._path).hub, now) or load_hub_report(self._path, now)
-        run.hub_state = load_hub_state(RunPaths(self._path).hub, now) or load_hub_state(self._path, now)
-        with suppress(OSError):
-            run.lighthouse_alert = RunPaths(self._path).lighthouse_alert.read_text(errors="replace")
-        run.expect()
-        self._add_configuration(run)
-        self._add_corrections(run)
-        apply_rollbacks(run, requested_rollbacks(self._path))
-        mark_retired(run)
-        mark_unmerged(run)
-        if not run.islands:
-            raise NotARun(f"{self._path} has no {ANY_ISLAND.events}; {self._remedy()}")
-        return run
-
-    def _awaited(self, now: float) -> Iterator[tuple[int, IslandReport]]:
-        """Yield the islands that were submitted here, and whose first job has not written an event."""
-        for island, folder in RunPaths(self._path).island_folders().items():
-            chain = read_chain(folder)
-            if island not in self._logs and chain.at:
-                is_paused = is_chain_stopped(folder)
-                reason = "paused before its first job" if is_paused else "its first job has not started"
-                summary = Summary(state="stopped", reason=reason, is_chain_stopped=is_paused)
-                queued_s = max(1.0, now - chain.at)
-                yield island, IslandReport(summary, queued_s=queued_s, queue_s=chain.queue_s)
-
-    def _remedy(self) -> str:
-        if os.path.exists(self._path):
-            for parent in self._path.resolve().parents[:3]:
-                if RunPaths(parent).island_folders():
-                    return f"give the run's folder, {parent}"
-        elif re.fullmatch(r"[^/]+:\d+", str(self._path)):
-            return f"for a hub, write http://{self._path} or https://{self._path}"
-        return "give the folder of a run that has started, <job.dump_folder>/<job.name>, or its hub's URL"
-
-    def _update(self) -> None:
-        logs = self._logs = {
-            island: self._logs.get(island) or IslandLog(folder, island, self._points)
-            for island, folder in RunPaths(self._path).island_folders().items()
-            if IslandPaths(folder).events.exists()
-        }
-        for log in logs.values():
-            log.resume()
-        if _worth_forking(logs.values()):
-            processes = min(PROCESSES, len(logs), os.cpu_count() or 1)
-            with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
-                self._logs = dict(zip(logs, pool.map(IslandLog.update, logs.values()), strict=True))
-        else:
-            for log in logs.values():
-                log.update()
-
-    def _add_corrections(self, run: Run) -> None:
-        for island, folder in RunPaths(self._path).island_folders().items():
-            report = run.islands.get(island)
-            if report and ALL_REJECTED in report.summary.alerts:
-                report.pending_scale = unsent_scale(folder)
-
-    def _add_configuration(self, run: Run) -> None:
-        """Fill in what the events of older versions lack. Only `run` writes config.toml, so it is optional."""
-        with suppress(OSError, ValueError, LookupError, TypeError):
-            config = tomllib.loads(RunPaths(self._path).config.read_text("utf-8-sig"))
-            run.expect(int(config["semi_sync"]["num_islands"]))
-            sites = {table["id"]: str(table.get("site", "")) for table in config.get("islands", ())}
-            for island, report in run.islands.items():
-                report.summary.site = report.summary.site or sites.get(island) or None
-                report.summary.method = report.summary.method or str(config["semi_sync"]["method"])
-
-
-def read_folders(*paths: Path) -> Run:
-    """Combine the folders that one run has at several sites, leaving out those without events. Raises UserError."""
-    views = []
-    for path in paths:
-        with suppress(NotARun):
-            views.append(RunFolder(path).read())
-    return combine(views)
-
-
-def combine(views: Sequence[Run]) -> Run:
-    """Combine several views of one run, taking each island from the view that knows the most about it."""
-    run = Run(views[0].name if views else "")
-    for view in views:
-        for island, report in view.islands.items():
-            reports = (run.islands.get(island, report), report)
-            run.islands[island] = max(reports, key=_knowledge)
-    run.hub = max(filter(None, (view.hub for view in views)), key=lambda hub: hub.at, default=None)
-    states = filter(None, (view.hub_state for view in views))
-    run.hub_state = max(states, key=lambda state: state.at, default=None)
-    run.lighthouse_alert = max((view.lighthouse_alert for view in views), default="")
-    run.expect()
-    apply_rollbacks(run)
-    mark_retired(run)
-    mark_unmerged(run)
-    return run
-
-
-def _knowledge(report: IslandReport) -> tuple[float, bool, bool]:
-    summary = report.summary
-    return summary.totals.t, summary.state != "unknown", bool(summary.package_version)
-
-
-def _worth_forking(logs: Collection[IslandLog]) -> bool:
-    safe = threading.active_count() == 1
-    return safe and len(logs) > 1 and sum(log.backlog() for log in logs) > PARALLEL_BYTES

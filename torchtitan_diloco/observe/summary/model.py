@@ -15,16 +15,45 @@ from torchtitan_diloco.observe.summary.watch import Watch
 from torchtitan_diloco.store.migrations import records as migrations
 from torchtitan_diloco.util.durations import usual_s
 
-# JOINED series
-# Time series of bounded size. Each halves its resolution when it is full.
+POINTS = 128
+"""Default limit on the length of a curve."""
+RECENT = 20
+"""Number of merges that count as recent."""
+LATEST = 3
+"""Number of latest losses that are kept beside the thinned curves."""
+LOSS_WINDOW = 1000
+"""Steps between two copies of the token account, from which recent losses of work follow."""
+FRESH_S = 60.0
+"""Age up to which a stored state is taken for that of a running hub."""
+UNVERSIONED = "0.3.0 or older"
+"""Stands for the version in an event log or a stored report that has none."""
+ACTIVE = ("starting", "training", "waiting", "healing", "unmerged")
+"""The states of a running island. Only views use "unmerged"."""
+STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "out of data", "done", "retired", "unknown")
+
+CAUSES = {
+    "exchange": "waiting",
+    "startup": "waiting",
+    "checkpoint": "waiting",
+    "heal": "healing",
+    "crash": "down",
+    "stopped": "stopped",
+    "unresponsive": "down",
+    "unmerged": "unmerged",
+}
+"""Cause of lost time -> its state on the timeline."""
 
 T = TypeVar("T")
 
 BUCKETS = 256
+"""Limit on the buckets of a `Timeline`."""
 
 
 class Series(Struct, Generic[T]):
-    """Every ``stride``-th item, and always the latest. ``due`` counts the items until the next one that is kept."""
+    """A time series of bounded size, which halves its resolution when it is full.
+
+    It has every ``stride``-th item, and always the latest. ``due`` counts the items until the next one that is kept.
+    """
 
     items: list[T] = []
     latest: T | None = None
@@ -38,8 +67,10 @@ class Series(Struct, Generic[T]):
         if not self.due:
             self.items.append(item)
             if len(self.items) >= limit:
-                self.items, self.stride = self.items[1::2], 2 * self.stride
-            self.latest, self.due = None, self.stride
+                self.items = self.items[1::2]
+                self.stride = 2 * self.stride
+            self.latest = None
+            self.due = self.stride
 
     def all(self) -> list[T]:
         return self.items if self.latest is None else [*self.items, self.latest]
@@ -54,7 +85,7 @@ class Series(Struct, Generic[T]):
 
 
 class Timeline(Struct):
-    """Seconds lost, by cause and bucket. Bucket 0 starts at time 0."""
+    """Seconds lost, by cause and bucket. Bucket 0 starts at time 0, and the width doubles when all are in use."""
 
     width: Annotated[float, Meta(gt=0)] = 0.125
     lost: dict[str, dict[int, float]] = {}
@@ -95,38 +126,8 @@ class Timeline(Struct):
         while begin < end:
             edge = min(end, (index + 1) * self.width)
             yield index, edge - begin
-            index, begin = index + 1, edge
-
-
-# JOINED model
-
-POINTS = 128
-"""Default limit on the length of a curve."""
-RECENT = 20
-"""Number of merges that count as recent."""
-LATEST = 3
-"""Number of latest losses that are kept beside the thinned curves."""
-LOSS_WINDOW = 1000
-"""Steps between two copies of the token account, from which recent losses of work follow."""
-FRESH_S = 60.0
-"""Age up to which a stored state is taken for that of a running hub."""
-UNVERSIONED = "0.3.0 or older"
-"""Stands for the version in an event log or a stored report that has none."""
-ACTIVE = ("starting", "training", "waiting", "healing", "unmerged")
-"""The states of a running island. Only views use "unmerged"."""
-STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "out of data", "done", "retired", "unknown")
-
-CAUSES = {
-    "exchange": "waiting",
-    "startup": "waiting",
-    "checkpoint": "waiting",
-    "heal": "healing",
-    "crash": "down",
-    "stopped": "stopped",
-    "unresponsive": "down",
-    "unmerged": "unmerged",
-}
-"""Cause of lost time -> its state on the timeline."""
+            index = index + 1
+            begin = edge
 
 
 class Totals(Struct, array_like=True, gc=False):
@@ -303,12 +304,6 @@ class Summary(Struct):
     delta_norms: Series[Sample] = field(default_factory=Series)
     outliers: Series[Sample] = field(default_factory=Series)
     rejections: dict[int, tuple[int, int]] = {}
-
-    @property
-    def last_slot(self) -> int:
-        """The latest committed slot; -1 before the first."""
-        return self.merges[-1].slot if self.merges else -1
-
     budget: tuple[Annotated[int, Meta(ge=1)], int] | None = None
     configured_budget: int | None = None
     rollbacks: dict[int, int] = {}
@@ -336,6 +331,11 @@ class Summary(Struct):
     trained_node_s: float = 0.0
     is_chain_stopped: bool = False
     peaks: list[tuple[float, int]] = []
+
+    @property
+    def last_slot(self) -> int:
+        """The latest committed slot; -1 before the first."""
+        return self.merges[-1].slot if self.merges else -1
 
     def delay_share(self) -> float | None:
         """Return the delay as a share of the sync interval. It exceeds 1 if the island misses rounds."""
@@ -431,7 +431,7 @@ class HubState(Struct):
         rollbacks: The run's step after each rollback, by generation.
         retired: The islands that took part and whose tokens were revoked.
         age_s: Seconds since ``at``.
-        watches: The hub's account of each island; empty before 0.5.0.
+        watches: The hub's watch of each island; empty before 0.5.0.
         cycles: Each island's usual time between two merges of a fragment.
         queue_s, startup_s: The limits in the hub's [alerts].
         is_done: Whether the run has had its last slot.
@@ -495,7 +495,7 @@ class Run(Struct):
         return state if all(state.age_s <= self.islands[i].quiet_s for i in self.summaries()) else None
 
     def watch_of(self, island: int) -> Watch | None:
-        """Return the hub's account of an island, unless it is an old copy and the island has a later event."""
+        """Return the hub's watch of an island, unless it is an old copy and the island has a later event."""
         state = self.hub_state
         if state is None or state.age_s > max(FRESH_S, self.islands[island].quiet_s):
             return None

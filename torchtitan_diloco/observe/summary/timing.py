@@ -1,4 +1,4 @@
-"""Find a lasting stall of an island, and its cause."""
+"""Meters of an island's time, which a summary's builder feeds with events: stalls, sync delays and billed node time."""
 
 import math
 from collections import Counter
@@ -10,17 +10,15 @@ from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.model import RECENT, Summary
 from torchtitan_diloco.util.durations import usual_s
 
-# JOINED timing
-
-WINDOW_S = 10.0
+STALL_WINDOW_S = 10.0
 """A window has a slot of every fragment, and lasts at least this long."""
-WINDOWS = 3
-LEAST_SHARE = 0.25
+STALL_WINDOWS = 3
+STALL_SHARE = 0.25
 """A stall lasts if it takes this share of each of the latest windows. A join or an outage affects only one or two."""
 
 
 class StallMeter(Struct):
-    """Follows the slots of one incarnation."""
+    """Finds a lasting stall, and its cause, in the slots of one incarnation."""
 
     island: int
     finding: str = ""
@@ -34,13 +32,13 @@ class StallMeter(Struct):
             self._began = t
             return
         self._window.append(event)
-        if len(self._window) < fragments or t - self._began < WINDOW_S:
+        if len(self._window) < fragments or t - self._began < STALL_WINDOW_S:
             return
         stall_s = sum(each.stall_s or 0.0 for each in self._window)
         self._shares.append(min(1.0, stall_s / (t - self._began)))
-        del self._shares[:-WINDOWS]
+        del self._shares[:-STALL_WINDOWS]
         self.finding = ""
-        if len(self._shares) == WINDOWS and min(self._shares) >= LEAST_SHARE:
+        if len(self._shares) == STALL_WINDOWS and min(self._shares) >= STALL_SHARE:
             self.finding = (
                 f"island {self.island} waits for {self._shares[-1]:.0%} of its time, {self._cause(stall_s)}"
             )
@@ -74,12 +72,11 @@ class StallMeter(Struct):
         )
 
 
-# JOINED delay
-# Measure an island's delay, from sending a fragment to applying its result, and the sync interval to compare it with.
-
-
 class DelayMeter(Struct):
-    """Keeps the times of the last ``RECENT`` merges. Medians leave out a merge that waited through an outage."""
+    """Measures the delay from sending a fragment to applying its result, and the sync interval to compare it with.
+
+    It keeps the times of the last ``RECENT`` merges. Medians leave out a merge that waited through an outage.
+    """
 
     island: int
     _overlap: int = 0
@@ -111,14 +108,10 @@ class DelayMeter(Struct):
         summary.sync_period_s = usual_s(self._periods) if self._periods else None
 
 
-# JOINED node_time
-# Count the node-seconds that Slurm bills an island for: each job's nodes, from its start to its end.
-
-
 class NodeMeter(Struct):
-    """Keeps ``nodes``, ``node_s`` and ``trained_node_s`` of a summary.
+    """Counts the node-seconds that Slurm bills, in ``nodes``, ``node_s`` and ``trained_node_s`` of a summary.
 
-    A job lasts until its latest event. The batch script writes one as it exits, unless it is killed.
+    A job's nodes count from its start until its latest event. The batch script writes one as it exits, unless it is killed.
     """
 
     _closed_s: float = 0.0  # the node-seconds before ``_since``
@@ -137,10 +130,8 @@ class NodeMeter(Struct):
 
     def update(self, summary: Summary) -> None:
         summary.node_s = self._node_s()
-        trained_s = _trained_s(summary) - self._trained_s
-        summary.trained_node_s = min(
-            summary.node_s, self._trained_node_s + summary.nodes * max(0.0, trained_s)
-        )
+        trained_s = max(0.0, _trained_s(summary) - self._trained_s)
+        summary.trained_node_s = min(summary.node_s, self._trained_node_s + summary.nodes * trained_s)
 
     def _open(self, event: records.Start | records.Job, summary: Summary) -> None:
         self.update(summary)

@@ -2,7 +2,7 @@
 
 The hub passes each island's ``Facts`` to ``advance`` every second, and stores the resulting ``Watch``. Durations count only
 the time in which the hub runs, because no island can be heard or merged while it is down. Without a hub,
-``views.absence`` derives the ``Watch`` from the island's events or marks.
+``views.states`` derives the ``Watch`` from the island's events or marks.
 """
 
 from typing import Literal

@@ -1,4 +1,4 @@
-"""How far a run is, by its token budget or else by its steps."""
+"""How far a run is, by its token budget or else by its steps, and the time and node-hours that it still needs."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
@@ -14,11 +14,55 @@ from torchtitan_diloco.outer.budget import other_budget
 from torchtitan_diloco.util.durations import usual_s
 from torchtitan_diloco.util.units import duration
 
-# JOINED budget
-# A run's progress towards its token budget, and a warning for runs that need one.
-
 FASTER = 0.8
 """An island drives the clock if its step takes less than this share of another's."""
+
+STEP_TIME_PARTS = 3
+"""A job's step time is the median over this many parts of it, which leaves out one outage or rollback."""
+
+HOUR_S = 3600
+
+
+class Completion(NamedTuple):
+    """The completed share of a run, its description, and the seconds left. Unknown figures are None."""
+
+    share: float | None
+    text: str
+    left_s: float | None
+
+
+def completion_of(run: Run) -> Completion:
+    if _has_ended_elsewhere(run):
+        return completion_of(Run(run.name, run.marked))
+    budget = budget_fields(run)
+    if total := budget["budget_tokens"]:
+        done = min(total, budget["budget_merged"])
+        length = f"{short_count(total)} tokens"
+        left_s = budget["time_left_s"] if advancing(run) else None
+    else:
+        fields = _step_fields(run)
+        if not (total := fields["steps"]):  # islands before 0.6.0 do not record the run's length
+            return Completion(None, f"step {fields['step']:,}" if fields["step"] else "", None)
+        done = min(total, fields["step"])
+        length = f"{total:,} steps"
+        left_s = fields["time_left_s"]
+    rounded = 1000 * done // total / 10  # never rounded up to 100%
+    return Completion(done / total, f"{rounded:g}% of {length}", left_s)
+
+
+def has_ended(run: Run) -> bool:
+    """Like ``is_finished``, but a site that leaves its queue only to fetch the final model does not reopen the run."""
+    is_any_done = any(one.state == "done" for one in run.summaries().values())
+    has_ended_here = is_any_done and (is_finished(run) or completion_of(run).share == 1)
+    return has_ended_here or _has_ended_elsewhere(run)
+
+
+def _has_ended_elsewhere(run: Run) -> bool:
+    """Whether the Lighthouse on this host knows of an end that the islands here have missed."""
+    marked = Run(run.name, run.marked)
+    if not is_finished(marked) or is_finished(run) or running(run):
+        return False
+    return completion_of(marked).share in (None, 1)  # or else the file has extended the run
 
 
 def budget_fields(run: Run) -> dict[str, Any]:
@@ -39,20 +83,23 @@ def budget_fields(run: Run) -> dict[str, Any]:
     is_outdated = not known and any(one.rollbacks and not one.budget for one in run.summaries().values())
     rate = sum(active.values()) / _visible_share(run, active)
     if hub and hub.budget_tokens:
-        budget, merged = hub.budget_tokens, hub.merged_tokens or 0
+        budget = hub.budget_tokens
+        merged = hub.merged_tokens or 0
     elif not reports or is_outdated:
         return dict.fromkeys(("budget_tokens", "budget_merged", "budget_share", "time_left_s"))
     elif method_traits(run.method).standalone:  # every island spends a budget of its own
         last = min(reports, key=lambda i: reports[i][1] / reports[i][0])
-        (budget, merged), rate = reports[last], active.get(last, 0.0)
+        budget, merged = reports[last]
+        rate = active.get(last, 0.0)
     else:
         budget, merged = max((reports[i] for i in known or reports), key=lambda report: report[::-1])
-    has_ended = merged >= budget or set(states.values()) - {"retired"} == {"done"}
+    is_over = merged >= budget or set(states.values()) - {"retired"} == {"done"}
+    left_s = (budget - merged) / rate if rate else None
     return {
         "budget_tokens": budget,
         "budget_merged": merged,
         "budget_share": merged / budget,
-        "time_left_s": 0.0 if has_ended else (budget - merged) / rate if rate else None,
+        "time_left_s": 0.0 if is_over else left_s,
     }
 
 
@@ -61,9 +108,11 @@ def _visible_share(run: Run, active: Iterable[int]) -> float:
 
     Logs without token counts give the share of the merge weight instead.
     """
-    known, merges = run.summaries(), [merge for i in active for merge in run.islands[i].summary.merges]
+    known = run.summaries()
+    merges = [merge for i in active for merge in run.islands[i].summary.merges]
     weights = [pair for merge in merges for pair in zip(merge.participants, merge.weights, strict=False)]
-    visible, recent = sum(weight for island, weight in weights if island in known), RecentMerges(run)
+    visible = sum(weight for island, weight in weights if island in known)
+    recent = RecentMerges(run)
     shares = [recent.fields(island)["token_share"] for island in known]
     if visible and any(island not in known for island, _ in weights) and None not in shares and sum(shares):
         return min(1.0, float(sum(shares)))
@@ -77,35 +126,35 @@ def _merged_share(summary: Summary) -> float:
 
 
 def progress_text(status: Row) -> str:
-    """Describe the progress, or return "" for a run without a budget."""
+    """Describe the progress towards the token budget, or return "" for a run without a budget."""
     if not status.get("budget_tokens"):
         return ""
     text = f"{status['budget_share']:.1%} of the budget of {status['budget_tokens']:,} tokens"
     return f"{text}, about {duration(status['time_left_s'])} left" if status["time_left_s"] else text
 
 
-def minor_clock(paces: Mapping[int, tuple[float, int]]) -> Iterator[Finding]:
-    """Warn if the island with the shortest step, which sets the run's pace, trains fewer tokens than a slower one.
+def minor_clock(steps: Mapping[int, tuple[float, int]]) -> Iterator[Finding]:
+    """Warn if the island with the shortest step, which drives the run's clock, trains fewer tokens than a slower one.
 
     Args:
-        paces: Island -> seconds and tokens of a step.
+        steps: Island -> seconds and tokens of a step.
     """
-    rates = {i: tokens / step_s for i, (step_s, tokens) in paces.items() if step_s > 0 and tokens}
+    rates = {i: tokens / step_s for i, (step_s, tokens) in steps.items() if step_s > 0 and tokens}
     if not rates:
         return
-    fast, large = min(rates, key=lambda i: paces[i][0]), max(rates, key=rates.__getitem__)
-    if (ratio := paces[fast][0] / paces[large][0]) < FASTER:
-        yield (
-            Finding(
-                f"island {fast} trains {rates[fast] / sum(rates.values()):.0%} of the tokens, but its short steps use up "
-                f"training.steps and the learning-rate schedule, so island {large} makes only {ratio:.0%} of those steps",
-                "set training.tokens to train to a token budget",
-                key="training.tokens",
-            )
+    fast = min(rates, key=lambda i: steps[i][0])
+    large = max(rates, key=rates.__getitem__)
+    if (ratio := steps[fast][0] / steps[large][0]) < FASTER:
+        yield Finding(
+            f"island {fast} trains {rates[fast] / sum(rates.values()):.0%} of the tokens, but its short steps use up "
+            f"training.steps and the learning-rate schedule, so island {large} makes only {ratio:.0%} of those steps",
+            "set training.tokens to train to a token budget",
+            key="training.tokens",
         )
 
 
 def budget_warnings(run: Run) -> Iterator[str]:
+    """Warn of islands that are configured with another token budget, and of a run that needs one."""
     summaries = run.summaries()
     for island, one in summaries.items():
         if run.islands[island].retired:
@@ -117,21 +166,16 @@ def budget_warnings(run: Run) -> Iterator[str]:
         yield from minor_clock({i: (one.step_s, one.step_tokens) for i, one in summaries.items()})
 
 
-# JOINED steps
-# The progress of a run that ends after ``training.steps``, and the time that it still needs.
-
-PARTS = 3
-"""A job's pace is the median over this many parts of it, which leaves out one outage or rollback."""
-
-
-def step_fields(run: Run) -> dict[str, Any]:
-    """Return the run's `step`, its `steps` in all, and `time_left_s`. Unknown figures are None."""
+def _step_fields(run: Run) -> dict[str, Any]:
+    """Return the run's `step`, its ``training.steps`` as `steps`, and `time_left_s`. Unknown figures are None."""
     summaries = run.summaries()
     active = advancing(run)
     # An absent island may not know that the run was extended.
     newest_first = sorted(summaries, key=lambda i: (i not in active, run.islands[i].quiet_s))
     steps = next(filter(None, (summaries[i].run_steps for i in newest_first)), None)
-    times = [(one.last_step - one.totals.step) * _pace_s(one) for one in active.values() if one.last_step]
+    times = [
+        (one.last_step - one.totals.step) * _step_time_s(one) for one in active.values() if one.last_step
+    ]
     if method_traits(run.method).standalone:  # the run ends with its slowest island
         step = min(map(_run_step, summaries.values()), default=None)
         is_known = all(i in active or one.state == "done" for i, one in summaries.items())
@@ -150,70 +194,23 @@ def _run_step(summary: Summary) -> int:
     return min(summary.run_steps, summary.totals.step * summary.run_steps // summary.last_step)
 
 
-def _pace_s(summary: Summary) -> float:
+def _step_time_s(summary: Summary) -> float:
     """Return the seconds per step since the island's start, with its exchanges, saves and validations."""
     points = [point for point in summary.history.all() if point.starts == summary.totals.starts]
-    edges = [points[(len(points) - 1) * part // PARTS] for part in range(PARTS + 1)] if points else []
-    paces = [(b.t - a.t) / (b.step - a.step) for a, b in pairwise(edges) if b.step > a.step]
-    return usual_s(paces or summary.latest_step_s)
-
-
-# JOINED completion
-
-
-class Completion(NamedTuple):
-    """The completed share of a run, its description, and the seconds left. Unknown figures are None."""
-
-    share: float | None
-    text: str
-    left_s: float | None
-
-
-def completion_of(run: Run) -> Completion:
-    if _has_ended_elsewhere(run):
-        return completion_of(Run(run.name, run.marked))
-    budget = budget_fields(run)
-    if total := budget["budget_tokens"]:
-        done = min(total, budget["budget_merged"])
-        length = f"{short_count(total)} tokens"
-        left_s = budget["time_left_s"] if advancing(run) else None
-    else:
-        fields = step_fields(run)
-        if not (total := fields["steps"]):  # islands before 0.6.0 do not record the run's length
-            return Completion(None, f"step {fields['step']:,}" if fields["step"] else "", None)
-        done = min(total, fields["step"])
-        length = f"{total:,} steps"
-        left_s = fields["time_left_s"]
-    percent = 1000 * done // total / 10  # never rounded up to 100%
-    return Completion(done / total, f"{percent:g}% of {length}", left_s)
-
-
-def has_ended(run: Run) -> bool:
-    """Like ``is_finished``, but a site that leaves its queue only to fetch the final model does not reopen the run."""
-    is_any_done = any(one.state == "done" for one in run.summaries().values())
-    has_ended_here = is_any_done and (is_finished(run) or completion_of(run).share == 1)
-    return has_ended_here or _has_ended_elsewhere(run)
-
-
-def _has_ended_elsewhere(run: Run) -> bool:
-    """Whether the Lighthouse on this host knows of an end that the islands here have missed."""
-    marked = Run(run.name, run.marked)
-    if not is_finished(marked) or is_finished(run) or running(run):
-        return False
-    return completion_of(marked).share in (None, 1)  # or else the file has extended the run
-
-
-# JOINED node_hours
-# What each site's Slurm jobs have cost, and will still cost, in the unit that centres grant.
-
-HOUR_S = 3600
+    edges = (
+        [points[(len(points) - 1) * part // STEP_TIME_PARTS] for part in range(STEP_TIME_PARTS + 1)]
+        if points
+        else []
+    )
+    step_times = [(b.t - a.t) / (b.step - a.step) for a, b in pairwise(edges) if b.step > a.step]
+    return usual_s(step_times or summary.latest_step_s)
 
 
 def hours(value: float) -> str:
     return count(value) if value >= 100 else f"{value:.3g}"
 
 
-COLUMNS = (
+NODE_COLUMNS = (
     Column("id", "island", count),
     Column("site", "site"),
     Column("nodes", "nodes", count),
@@ -226,7 +223,7 @@ COLUMNS = (
 def node_fields(summary: Summary, state: str, left_s: float | None) -> dict[str, Any]:
     """Return an island's fields of `status --json`. ``left_s`` is the run's remaining time with the running islands."""
     if not summary.node_s:
-        return dict.fromkeys(column.key for column in COLUMNS[2:])
+        return dict.fromkeys(column.key for column in NODE_COLUMNS[2:])
     has_estimate = left_s is not None and (state in ACTIVE or not left_s)
     return {
         "nodes": summary.nodes,
@@ -237,7 +234,7 @@ def node_fields(summary: Summary, state: str, left_s: float | None) -> dict[str,
 
 
 def node_table(islands: Sequence[Row], first: Sequence[Column] = ()) -> Table:
-    """Return the table of those of a status's ``islands`` that have run under Slurm."""
+    """Return what the Slurm jobs of a status's ``islands`` have cost and will still cost, in the unit that centres grant."""
     rows = [row for row in islands if row.get("node_hours")]
     caption = "The hours to go assume that the sites which are running now keep running."
-    return Table("Node-hours", [*first, *COLUMNS], rows, caption)
+    return Table("Node-hours", [*first, *NODE_COLUMNS], rows, caption)

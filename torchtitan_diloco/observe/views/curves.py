@@ -12,11 +12,51 @@ from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.summary.model import Run, Sample, Summary
 from torchtitan_diloco.observe.views.tables import loss
 
-# JOINED loss_spans
-# Training losses for the charts. A point of a long curve is a mean over many steps, which would hide a spike.
+CLOCK_TOLERANCE_S = 2.0
+"""Smaller differences between clocks are attributed to latency."""
 
-NOISE_FACTOR, LEAST_SHARE = 3, 0.05
-"""A spike exceeds its mean by this many times the curve's noise, and by this share of the mean."""
+SPIKE_NOISE_FACTOR = 3
+"""A spike exceeds its mean by this many times the curve's noise."""
+SPIKE_SHARE = 0.05
+"""It also exceeds it by this share of the mean."""
+
+TRAINING_POINTS = 200
+
+
+def start_times(summaries: Mapping[int, Summary]) -> dict[int, float]:
+    """Return the time of each island's first event, in seconds since the earliest.
+
+    The sites' clocks may disagree, but the participants of a slot finish it at about the same time. An island that shares
+    no slot keeps its own clock.
+    """
+    starts: dict[int, float] = {}
+    slots: dict[int, float] = {}
+    pending = dict(summaries)
+    while pending:
+        island = max(pending, key=lambda i: not slots.keys().isdisjoint(pending[i].landmarks))
+        summary = pending.pop(island)
+        start = summary.origin or 0.0
+        skew = median([start + t - slots[n] for n, t in summary.landmarks.items() if n in slots] or [0.0])
+        if abs(skew) > CLOCK_TOLERANCE_S:
+            start -= skew
+        starts[island] = start
+        slots = {n: start + t for n, t in summary.landmarks.items()} | slots
+    earliest = min(starts.values(), default=0.0)
+    return {island: start - earliest for island, start in starts.items()}
+
+
+def hub_zero(run: Run, starts: Mapping[int, float]) -> float:
+    """Return the beginning of the time axis in epoch seconds on the hub's clock, given the ``start_times``.
+
+    The ages of the reports place the present on the axis. A hub that stores no state is taken to share the islands' clock.
+    """
+    summaries = run.summaries()
+    if run.hub_state is None:
+        return min((one.origin or 0.0 for one in summaries.values()), default=0.0)
+    now = max(
+        (starts[i] + one.totals.t + run.islands[i].quiet_s for i, one in summaries.items()), default=0.0
+    )
+    return run.hub_state.at + run.hub_state.age_s - now
 
 
 class Peak(NamedTuple):
@@ -26,7 +66,10 @@ class Peak(NamedTuple):
 
 
 class Span(NamedTuple):
-    """Consecutive finite losses, of which the last was logged at ``t``. ``is_resumed`` means that a restart precedes them."""
+    """Consecutive finite losses, of which the last was logged at ``t``. ``is_resumed`` means that a restart precedes them.
+
+    A point of a long training curve is the ``mean`` of a span. That would hide a spike, so the span also has its ``peak``.
+    """
 
     t: float
     first_step: int
@@ -65,7 +108,7 @@ def spans_of(island: int, summary: Summary, start: float) -> Iterator[Span]:
             starts = after.starts
 
 
-def joined(spans: Sequence[Span]) -> Span:
+def _joined_spans(spans: Sequence[Span]) -> Span:
     """Return one span for several, which are in the order of time."""
     return Span(
         spans[-1].t,
@@ -86,58 +129,13 @@ def spikes(spans: Sequence[Span], first_loss: float) -> list[int]:
     found = []
     for index, span in enumerate(spans):
         level = max(span.mean, spans[index - 1].mean if index else first_loss)
-        if span.peak.loss - level > max(NOISE_FACTOR * noise, LEAST_SHARE * abs(level)):
+        if span.peak.loss - level > max(SPIKE_NOISE_FACTOR * noise, SPIKE_SHARE * abs(level)):
             found.append(index)
     return found
 
 
 def describe_held_out(step: int, value: float | None) -> str:
     return "" if value is None else f"step {step:,}<br>held-out loss {loss(value)}"
-
-
-# JOINED clocks
-# Put the islands on one time axis, although their sites' clocks may disagree.
-
-TOLERANCE_S = 2.0
-"""Smaller differences are attributed to latency."""
-
-
-def start_times(summaries: Mapping[int, Summary]) -> dict[int, float]:
-    """Return the time of each island's first event, in seconds since the earliest.
-
-    The participants of a slot finish it at about the same time. An island that shares no slot keeps its own clock.
-    """
-    starts: dict[int, float] = {}
-    slots: dict[int, float] = {}
-    pending = dict(summaries)
-    while pending:
-        island = max(pending, key=lambda i: not slots.keys().isdisjoint(pending[i].landmarks))
-        summary = pending.pop(island)
-        start = summary.origin or 0.0
-        skew = median([start + t - slots[n] for n, t in summary.landmarks.items() if n in slots] or [0.0])
-        starts[island] = start = start - skew if abs(skew) > TOLERANCE_S else start
-        slots = {n: start + t for n, t in summary.landmarks.items()} | slots
-    earliest = min(starts.values(), default=0.0)
-    return {island: start - earliest for island, start in starts.items()}
-
-
-def hub_zero(run: Run, starts: Mapping[int, float]) -> float:
-    """Return the beginning of the time axis in epoch seconds on the hub's clock, given the ``start_times``.
-
-    The ages of the reports place the present on the axis. A hub that stores no state is taken to share the islands' clock.
-    """
-    summaries = run.summaries()
-    if run.hub_state is None:
-        return min((one.origin or 0.0 for one in summaries.values()), default=0.0)
-    now = max(
-        (starts[i] + one.totals.t + run.islands[i].quiet_s for i, one in summaries.items()), default=0.0
-    )
-    return run.hub_state.at + run.hub_state.age_s - now
-
-
-# JOINED curves
-
-TRAINING_POINTS = 200
 
 
 class Point(NamedTuple):
@@ -159,7 +157,8 @@ class Progress:
     """
 
     def __init__(self, run: Run) -> None:
-        self.run, self.summaries = run, run.summaries()
+        self.run = run
+        self.summaries = run.summaries()
         self.starts = start_times(self.summaries)
         self.wall_s = max((self.starts[i] + one.totals.t for i, one in self.summaries.items()), default=0.0)
         self.spans = self._training()
@@ -196,7 +195,9 @@ class Progress:
         if not spans:
             return []
         count = max(1, min(TRAINING_POINTS, len(spans) // len(self.summaries)))
-        return [joined(spans[part[0] : part[-1] + 1]) for part in np.array_split(range(len(spans)), count)]
+        return [
+            _joined_spans(spans[part[0] : part[-1] + 1]) for part in np.array_split(range(len(spans)), count)
+        ]
 
     def _held_out(self) -> list[tuple[Point, int]]:
         """Average the islands' validations of the same step, and return each with its step."""
@@ -229,7 +230,8 @@ class Progress:
             own_sent = np.interp(times, known, [totals.bytes_sent for totals in curve])
             for index, group in enumerate(samples):
                 if (sample := group.get(island)) and sample.tokens is not None:
-                    own_tokens[index], own_sent[index] = sample.tokens, sample.bytes_sent
+                    own_tokens[index] = sample.tokens
+                    own_sent[index] = sample.bytes_sent
             if method_traits(self.run.method).per_step:  # every step sends, but one event covers H steps
                 ends = [curve[0], *(b for a, b in pairwise(curve) if b.bytes_sent > a.bytes_sent)]
                 own_sent = np.interp(own_tokens, [e.tokens for e in ends], [e.bytes_sent for e in ends])

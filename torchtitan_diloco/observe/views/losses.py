@@ -1,4 +1,7 @@
-"""Detect a diverged or rising loss. Each check returns a description, or "" if all is well."""
+"""A run's losses: checks for a diverged or rising loss, and the latest held-out losses by island and by source.
+
+Each ``diverged_*`` and ``rising_*`` check returns a description, or "" if all is well.
+"""
 
 import math
 from collections import defaultdict
@@ -13,17 +16,17 @@ from torchtitan_diloco.observe.summary.model import LATEST, IslandReport, Run, S
 from torchtitan_diloco.observe.views.states import current, is_finished
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, printable
 
-# JOINED losses
-
-DIVERGED_FACTOR, DIVERGED_NATS = 1.5, 1.5
-"""A training loss has diverged above this multiple of its best level, plus this much."""
+DIVERGED_FACTOR = 1.5
+DIVERGED_NATS = 1.5
+"""A training loss has diverged above `DIVERGED_FACTOR` times its best level, plus this much."""
 LEVEL = 8
 """Logged losses whose mean counts as a level."""
 UNTRAINED = 4.0
 """Least level that a single first loss can set, because one batch of a pretrained model can be very easy."""
-JUMP, DRIFT = (0.08, 0.2, 8.0), (0.03, 0.05, 5.0)
-"""Rise of the held-out loss in one validation, and in ``LATEST`` consecutive ones. It must exceed all of: this share of the
-best loss, this many nats, and this multiple of the noise."""
+JUMP = (0.08, 0.2, 8.0)
+"""One held-out loss has risen if by more than this share of the best loss, this many nats and this multiple of the noise."""
+DRIFT = (0.03, 0.05, 5.0)
+"""The same for ``LATEST`` consecutive ones."""
 NOISE_SAMPLES = 16
 FINAL_NATS = 0.5
 """A finished model has diverged if its held-out loss is this far above its best."""
@@ -33,6 +36,8 @@ OVERFIT_LEVEL = 0.8
 """The training loss of a model that overfits is below this multiple of its best held-out loss."""
 OVERFIT_FALL = 0.25
 """Since that best loss, the training loss has also fallen by this share of the held-out loss's rise."""
+
+_LOSS_COLUMN = Column("held_out_loss", "held-out loss", loss)
 
 
 def diverged_training(summary: Summary) -> str:
@@ -52,11 +57,8 @@ def diverged_held_out(reports: Sequence[IslandReport]) -> str:
     summaries = [report.summary for report in reports]
     has_ended = any(one.state == "done" for one in summaries)
     accounts = [one.account for one in summaries if one.account]
-    if (
-        has_ended
-        and not any(each.merged for each in accounts)
-        and any("rejected" in each.lost for each in accounts)
-    ):
+    has_merged = any(each.merged for each in accounts)
+    if has_ended and not has_merged and any("rejected" in each.lost for each in accounts):
         return (
             "the training has diverged: the guard has rejected the islands' progress, and nothing was merged"
         )
@@ -64,7 +66,8 @@ def diverged_held_out(reports: Sequence[IslandReport]) -> str:
     if not samples or _overfits(reports, samples):
         return ""
     values = [_value(one.value) for one in samples]
-    last, best = samples[-1], min(values)
+    last = samples[-1]
+    best = min(values)
     limit = DIVERGED_FACTOR * best + DIVERGED_NATS
     if untrained := [one.first_loss for one in summaries if one.first_step == 1 and one.first_loss]:
         # Early in a run, the best loss is still close to that of the initial weights.
@@ -74,12 +77,8 @@ def diverged_held_out(reports: Sequence[IslandReport]) -> str:
     has_risen = has_ended and values[-1] > best + FINAL_NATS
     if last.value is None or has_risen or any(value > limit for value in since_healthy):
         return _diverged("held-out", last.value, last.step, best)
-    if (
-        has_ended
-        and untrained
-        and (first := min(untrained)) > UNTRAINED
-        and last.value > first - LEARNED_NATS
-    ):
+    first = min(untrained, default=0.0)
+    if has_ended and first > UNTRAINED and last.value > first - LEARNED_NATS:
         peak = max(*values, min(max(_levels(one), default=0.0) for one in summaries))
         if peak > DIVERGED_FACTOR * first + DIVERGED_NATS:
             return (
@@ -94,7 +93,8 @@ def rising_held_out(reports: Sequence[IslandReport]) -> str:
     if not samples:
         return ""
     values = [_value(one.value) for one in samples]
-    at = values.index(best := min(values))
+    best = min(values)
+    at = values.index(best)
     noise = _noise(values[: at + 1][-NOISE_SAMPLES:])
 
     def exceeds(value: float, share: float, nats: float, sigmas: float) -> bool:
@@ -109,14 +109,14 @@ def rising_held_out(reports: Sequence[IslandReport]) -> str:
     )
 
 
-def _diverged(name: str, loss: float | None, step: int, best: float) -> str:
-    now = "not finite" if loss is None else f"{loss:.3f}"
+def _diverged(name: str, value: float | None, step: int, best: float) -> str:
+    now = "not finite" if value is None else f"{value:.3f}"
     before = f", up from {best:.3f}" if math.isfinite(best) else ""
     return f"the {name} loss has diverged: it is {now} at step {step:,}{before}"
 
 
-def _value(loss: float | None) -> float:
-    return math.inf if loss is None else loss
+def _value(logged: float | None) -> float:
+    return math.inf if logged is None else logged
 
 
 def _levels(summary: Summary, since: int = 0, until: float = math.inf) -> list[float]:
@@ -133,7 +133,8 @@ def _held_out(reports: Sequence[IslandReport]) -> list[Sample]:
     """Return the validations of all islands on the latest data, oldest first, and each state of the model once."""
     found = []
     for report in reports:
-        summary, now = report.summary, report.summary.totals.t + report.quiet_s
+        summary = report.summary
+        now = summary.totals.t + report.quiet_s
         # The curve is thinned, but the latest validations are complete.
         by_step = {one.step: one for one in (*summary.held_out.all(), *summary.latest_held_out)}
         found += [
@@ -176,12 +177,6 @@ def _noise(values: Sequence[float]) -> float:
     return median(bends) / (0.6745 * math.sqrt(6)) if len(bends) >= 4 else 0.0
 
 
-# JOINED held_out
-# The latest held-out losses, by island and by source.
-
-_LOSS = Column("held_out_loss", "held-out loss", loss)
-
-
 def island_table(status: Row) -> Table:
     """Return the latest validation of each island, with a column for each source."""
     islands = [row for row in status["islands"] if row.get("held_out_step") is not None]
@@ -191,7 +186,7 @@ def island_table(status: Row) -> Table:
         [
             Column("id", "island", count),
             Column("held_out_step", "validated at", count),
-            _LOSS,
+            _LOSS_COLUMN,
             *(Column(f"source {name}", printable(name), loss) for name in names),
         ],
         [row | {f"source {name}": row["held_out_sources"].get(name) for name in names} for row in islands],
@@ -212,7 +207,7 @@ def source_table(runs: Sequence[Run]) -> Table:
             finite = [value for value in values if value is not None]
             mean = fmean(finite) if finite == values else None
             rows.append({"run": run.name, "source": name, "step": step, "held_out_loss": mean})
-    columns = [Column("run", "run"), Column("source", "source"), Column("step", "step", count), _LOSS]
+    columns = [Column("run", "run"), Column("source", "source"), Column("step", "step", count), _LOSS_COLUMN]
     return Table("Held-out loss by source", columns, rows)
 
 

@@ -1,4 +1,7 @@
-"""The present state of an island and of a run, from how long ago they were last heard of."""
+"""The present state of an island and of a run, from the age of their latest events.
+
+An absent island is described in the form of a hub's `Watch`, so that the same rules judge it on every path.
+"""
 
 from collections.abc import Iterator
 
@@ -10,14 +13,20 @@ from torchtitan_diloco.observe.summary.watch import Activity, Facts, Watch, judg
 from torchtitan_diloco.store.events import ALL_REJECTED, NO_DATA, NOT_JOINED
 from torchtitan_diloco.util.durations import usual_s
 
-# JOINED states
-
 SILENT_S = 60.0
 """An island is silent after this long plus three logging intervals without an event."""
 WARMUP_S = 1800.0
 """Replaces the three intervals while an island loads and compiles."""
 RESTART_S = 600.0
 """A Slurm job that has not restarted its crashed island after this long is taken to have ended."""
+
+_ACTIVITIES: dict[str, Activity] = {
+    "unknown": "ended", "done": "ended", "failed": "ended", "out of data": "ended", "retired": "ended",
+    "stopped": "stopped", "down": "crashed", "silent": "crashed",
+}  # fmt: skip
+"""By the state of an island that is not running."""
+WHY_AWAY = (NOT_JOINED, NO_DATA, ALL_REJECTED)
+"""The kinds of alert that say why an island has stopped. They last as long as its absence, and its job may requeue itself."""
 
 
 def state_of(report: IslandReport) -> str:
@@ -30,8 +39,8 @@ def state_of(report: IslandReport) -> str:
         return summary.state
     if report.alive is False:
         return "down"
-    patience_s = SILENT_S + report.delay_s + (3 * summary.interval_s or WARMUP_S)
-    if report.quiet_s > patience_s:
+    timeout_s = SILENT_S + report.delay_s + (3 * summary.interval_s or WARMUP_S)
+    if report.quiet_s > timeout_s:
         return "silent"
     return "unmerged" if summary.state == "training" and unmerged_s(report) is not None else summary.state
 
@@ -106,18 +115,6 @@ def current(run: Run) -> dict[int, Summary]:
     return {i: summaries[i] for i in newest}
 
 
-# JOINED absence
-# Put what is known about an island into the form of a hub's ``Watch``, so that the same rules judge it on every path.
-
-ACTIVITIES: dict[str, Activity] = {
-    "unknown": "ended", "done": "ended", "failed": "ended", "out of data": "ended", "retired": "ended",
-    "stopped": "stopped", "down": "crashed", "silent": "crashed",
-}  # fmt: skip
-"""By the state of an island that is not running."""
-WHY_AWAY = (NOT_JOINED, NO_DATA, ALL_REJECTED)
-"""The kinds of alert that say why an island has stopped. They last as long as its absence, and its job may requeue itself."""
-
-
 def judge_island(run: Run, island: int) -> dict[str, str]:
     """Return the alerts about an island's absence or its unmerged work, as messages by kind."""
     report = run.islands[island]
@@ -150,7 +147,7 @@ def faults_of(run: Run, island: int) -> list[Fault]:
 
 
 def _watch(run: Run, island: int) -> Watch:
-    """Prefer the account of a running hub. A stored one no longer counts the island's silence."""
+    """Prefer the watch of a running hub. A stored one no longer counts the island's silence."""
     state = state_of(run.islands[island])
     stored = run.watch_of(island)
     is_live = run.hub_state is not None and run.hub_state.age_s <= FRESH_S
@@ -169,13 +166,13 @@ def _watch_from_report(run: Run, island: int) -> Watch:
     summary = report.summary
     state = state_of(report)
     # A job that holds the island's lease is there, but may hang.
-    activity = "starting" if state == "silent" and report.alive else ACTIVITIES.get(state, "training")
+    activity = "starting" if state == "silent" and report.alive else _ACTIVITIES.get(state, "training")
     # The island may have lived for a logging interval after its last event.
-    heard_t = summary.totals.t + summary.interval_s
+    last_alive_t = summary.totals.t + summary.interval_s
     facts = Facts(
         activity,
         interval_s=summary.usual_interval_s(),
-        walltime_left_s=None if summary.deadline is None else summary.deadline - heard_t,
+        walltime_left_s=None if summary.deadline is None else summary.deadline - last_alive_t,
         jobs_left=summary.jobs_left,
         gave_up=state == "stopped" and summary.unmerged_s is not None,
         is_paused=summary.is_chain_stopped or _was_stopped_by_hand(run, island),

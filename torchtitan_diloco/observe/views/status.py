@@ -1,4 +1,4 @@
-"""The current figures of each island."""
+"""A run's status: its verdict and the current figures of each island, as JSON, as text and as Prometheus metrics."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -14,7 +14,6 @@ from torchtitan_diloco.observe.summary.builder import outage_cause
 from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, STATES, IslandReport, Run, Timeline
 from torchtitan_diloco.observe.views import completion, losses, tokens
 from torchtitan_diloco.observe.views.alerts import KINDS, Alert, alerts_of, find_alerts
-from torchtitan_diloco.observe.views.completion import completion_of, has_ended, node_fields
 from torchtitan_diloco.observe.views.states import (
     advancing,
     has_speed,
@@ -25,14 +24,8 @@ from torchtitan_diloco.observe.views.states import (
     unmerged_s,
 )
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, filled, loss, percent
-from torchtitan_diloco.observe.views.tokens import RecentMerges
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.units import duration
-
-# JOINED verdict
-# The first line of `status` and of the dashboard: what the run is doing, how far it is, and the time left.
-#
-# A run needs attention if and only if ``find_alerts`` returns an active alert. Nothing here judges it again.
 
 TRAINING = "training"
 WAITING = "waiting"
@@ -40,11 +33,182 @@ FINISHED = "finished"
 NEEDS_ATTENTION = "needs attention"
 VERDICTS = (TRAINING, WAITING, FINISHED, NEEDS_ATTENTION)
 
+COLUMNS = (
+    Column("id", "island", count),
+    Column("state", "state"),
+    Column("site", "site"),
+    Column("step", "step", count),
+    Column("loss", "loss", loss),
+    Column("tokens_per_s", "tokens/s", count),
+    Column("mfu", "MFU", percent),
+    Column("merge_share", "merges", "{:.0%}".format),
+    Column("merge_weight", "weight", "{:.0%}".format),
+    Column("token_share", "token share", "{:.0%}".format),
+    Column("staleness", "stale", count),
+    Column("delay_share", "delay", "{:.0%}".format),
+    Column("stall_share", "stall", percent),
+    Column("checkpoint_age_s", "checkpoint age", duration),
+    Column("walltime_left_s", "walltime left", duration),
+    Column("version", "version"),
+)
+JOBS_LEFT = Column("jobs_left", "jobs left", count)
 
-def verdict_of(run: Run, alerts: Sequence[Alert]) -> dict[str, Any]:
-    """Return the `verdict` of `status --json`, given the run's ``alerts``."""
-    share, progress, left_s = completion_of(run)
-    is_over = has_ended(run)
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+ISLAND_PREFIX = "diloco_island_"
+ISLAND_METRICS = {
+    "up": ("up", "Whether the island is running"),
+    "step": ("step", "Latest logged step"),
+    "loss": ("loss", "Latest training loss"),
+    "held_out_loss": ("held_out_loss", "Latest held-out loss"),
+    "delta_norm": ("delta_norm", "L2 norm of the latest deltas"),
+    "rejected_deltas": ("rejected_deltas_total", "Deltas left out as outliers"),
+    "milestone_step": ("milestone_step", "Step of the latest milestone"),
+    "tokens": ("tokens", "Tokens trained"),
+    "steps_trained": ("trained_steps", "Inner steps made, with repeated ones and without skipped ones"),
+    "tokens_trained": ("trained_tokens", "Tokens of those steps"),
+    "tokens_merged": ("merged_tokens", "Trained tokens that have reached the model"),
+    "tokens_useful": ("useful_tokens", "Merged tokens, weighted by their staleness discount"),
+    "tokens_pending": ("pending_tokens", "Trained tokens that can still reach the model"),
+    "tokens_per_s": ("tokens_per_second", "Throughput in the latest logging interval"),
+    "mfu": ("mfu_ratio", "Model FLOPs utilization"),
+    "merge_share": ("merge_ratio", "Share of the recent merges that included the island"),
+    "merge_weight": ("merge_weight_ratio", "Mean weight in the recent merges"),
+    "token_share": ("merge_tokens_ratio", "Mean share of the tokens in the recent merges"),
+    "staleness": ("staleness_slots", "Slots since the island's latest merged update"),
+    "stall_share": ("stall_ratio", "Share of time blocked on exchanges"),
+    "checkpoint_age_s": ("checkpoint_age_seconds", "Age of the latest checkpoint"),
+    "walltime_left_s": ("walltime_left_seconds", "Time until the job ends"),
+    "quiet_s": ("quiet_seconds", "Age of the latest event"),
+    "bytes_sent": ("sent_bytes_total", "Payload sent"),
+    "bytes_received": ("received_bytes_total", "Payload received, including heals"),
+    "failed_slots": ("failed_slots_total", "Slots that failed or that the island missed"),
+    "restarts": ("restarts_total", "Restarts"),
+}
+"""Field of the status -> name and help text."""
+RUN_METRICS = {
+    "budget_tokens": ("budget_tokens", "The token budget"),
+    "budget_merged": ("merged_tokens", "Tokens merged towards the budget"),
+    "time_left_s": ("time_left_seconds", "Time until the budget is spent, at the present throughput"),
+}
+
+
+def run_status(run: Run) -> dict[str, Any]:
+    """Return the output of `status --json`. Unknown figures are None."""
+    recent = tokens.RecentMerges(run)
+    accounts = tokens.accounts_of(run)
+    alerts = find_alerts(run)
+    islands: list[Row] = [
+        {"id": i}
+        | _figures(report)
+        | recent.fields(i)
+        | tokens.token_fields(accounts.get(i))
+        | {"rejected_deltas": _rejected_deltas(run, i)}
+        for i, report in run.islands.items()
+    ]
+    rollbacks = {
+        generation: step for one in run.summaries().values() for generation, step in one.rollbacks.items()
+    }
+    rollbacks |= run.hub_state.rollbacks if run.hub_state else {}
+    status = {
+        "run": run.name,
+        "method": run.method or None,
+        "finished": completion.has_ended(run) and not running(run),
+        "rolled_back_to": rollbacks[max(rollbacks)] if rollbacks else None,
+        "hub_version": run.hub_version,
+        "last_slot": hub.last_slot if (hub := run.current_hub_state()) else recent.last_slot,
+        "tokens": sum(row["tokens"] or 0 for row in islands),
+        **tokens.token_fields(tokens.run_account(run, accounts)),
+        **completion.budget_fields(run),
+        "islands": islands,
+        "warnings": _notes(run, recent) + [alert.message for alert in alerts],
+        "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
+    }
+    verdict = _verdict_of(run, alerts)
+    status["islands"] = [
+        {
+            **row,
+            **completion.node_fields(run.islands[row["id"]].summary, row["state"], verdict["time_left_s"]),
+        }
+        for row in islands
+    ]
+    return status | {"verdict": verdict}
+
+
+def _figures(report: IslandReport) -> dict[str, Any]:
+    summary = report.summary
+    totals = report.summary.totals
+    state = state_of(report)
+    now = totals.t + report.quiet_s
+    validated = summary.held_out.last()
+    measured = {
+        "loss": summary.loss,
+        "held_out_loss": validated.value if validated else None,
+        "held_out_step": validated.step if validated else None,
+        "held_out_sources": summary.held_out_sources,
+        "delta_norm": norm.value if (norm := summary.delta_norms.last()) else None,
+        "tokens": totals.tokens,
+        "tokens_per_s": tokens_per_s(report),
+        "mfu": summary.mfu if has_speed(report) else None,
+        "delay_s": summary.sync_delay_s,
+        "delay_share": summary.delay_share(),
+        "stall_share": summary.stall_share(),
+        "checkpoint_step": summary.checkpoint_step,
+        "milestone_step": summary.milestone_step,
+        "checkpoint_age_s": None if summary.checkpoint_t is None else now - summary.checkpoint_t,
+        "walltime_left_s": max(0.0, summary.deadline - now) if summary.deadline and state in ACTIVE else None,
+        "bytes_sent": totals.bytes_sent,
+        "bytes_received": totals.bytes_received,
+        "skipped_steps": summary.skipped_steps,
+        "failed_slots": summary.failed_slots,
+        "restarts": max(0, totals.starts - 1),
+        "quiet_s": report.quiet_s,
+        "unmerged_s": unmerged_s(report),
+        "jobs_left": _jobs_left(report),
+        "is_paused": summary.is_chain_stopped and state in ("stopped", "down", "silent"),
+        "job_ended": job_ended_at(report) is not None,
+        "lost_s": summary.timeline.totals() | {"repeated": summary.repeated_s},
+    }
+    return {
+        "state": state,
+        "site": summary.site,
+        "version": summary.package_version or None,
+        "step": None if state == "unknown" else totals.step,
+        "waiting_for": summary.waiting_for if summary.waiting_for and state in ACTIVE else None,
+        "reason": summary.reason or None,
+    } | (dict.fromkeys(measured) if summary.origin is None else measured)
+
+
+def _rejected_deltas(run: Run, island: int) -> int | None:
+    return max((one.rejections.get(island, (0,))[0] for one in run.summaries().values()), default=None)
+
+
+def _jobs_left(report: IslandReport) -> int | None:
+    """A job cancels its chain after most fatal errors, which its last report to a hub precedes."""
+    summary = report.summary
+    return None if summary.state == "failed" and summary.jobs_left else summary.jobs_left
+
+
+def timeline_of(report: IslandReport, until: float) -> Timeline:
+    """Return the island's timeline, with its present state continued to ``until``."""
+    timeline = deepcopy(report.summary.timeline)
+    state = state_of(report)
+    if state not in (*ACTIVE, "done"):
+        ended = job_ended_at(report)
+        queued_since = until if ended is None else min(ended, until)
+        timeline.add(outage_cause(state), report.summary.totals.t, queued_since)
+        timeline.add("stopped", queued_since, until)
+    if report.unmerged_s and report.summary.unmerged_s is None:  # the island has not noticed
+        timeline.add("unmerged", report.summary.totals.t - report.unmerged_s, report.summary.totals.t)
+    return timeline
+
+
+def _verdict_of(run: Run, alerts: Sequence[Alert]) -> dict[str, Any]:
+    """Return the first line of `status` and of the dashboard: what the run is doing, how far it is, and the time left.
+
+    A run needs attention if and only if one of its ``alerts`` from `find_alerts` is active. Nothing here judges it again.
+    """
+    share, progress, left_s = completion.completion_of(run)
+    is_over = completion.has_ended(run)
     if kinds := list(dict.fromkeys(alert.kind for alert in alerts if alert.active)):
         state = NEEDS_ATTENTION
         reason = f"{kinds[0]} and {len(kinds) - 1} more" if len(kinds) > 2 else ", ".join(kinds)
@@ -100,132 +264,8 @@ def _activity(run: Run) -> tuple[str, str]:
     return WAITING, "paused" if run.summaries() and not unpaused else "no island is running"
 
 
-# JOINED status
-
-COLUMNS = (
-    Column("id", "island", count),
-    Column("state", "state"),
-    Column("site", "site"),
-    Column("step", "step", count),
-    Column("loss", "loss", loss),
-    Column("tokens_per_s", "tokens/s", count),
-    Column("mfu", "MFU", percent),
-    Column("merge_share", "merges", "{:.0%}".format),
-    Column("merge_weight", "weight", "{:.0%}".format),
-    Column("token_share", "token share", "{:.0%}".format),
-    Column("staleness", "stale", count),
-    Column("delay_share", "delay", "{:.0%}".format),
-    Column("stall_share", "stall", percent),
-    Column("checkpoint_age_s", "checkpoint age", duration),
-    Column("walltime_left_s", "walltime left", duration),
-    Column("version", "version"),
-)
-JOBS_LEFT = Column("jobs_left", "jobs left", count)
-
-
-def timeline_of(report: IslandReport, until: float) -> Timeline:
-    """Return the island's timeline, with its present state continued to ``until``."""
-    timeline, state = deepcopy(report.summary.timeline), state_of(report)
-    if state not in (*ACTIVE, "done"):
-        ended = job_ended_at(report)
-        queued_since = until if ended is None else min(ended, until)
-        timeline.add(outage_cause(state), report.summary.totals.t, queued_since)
-        timeline.add("stopped", queued_since, until)
-    if report.unmerged_s and report.summary.unmerged_s is None:  # the island has not noticed
-        timeline.add("unmerged", report.summary.totals.t - report.unmerged_s, report.summary.totals.t)
-    return timeline
-
-
-def run_status(run: Run) -> dict[str, Any]:
-    """Return the output of `status --json`. Unknown figures are None."""
-    recent, accounts, alerts = RecentMerges(run), tokens.accounts_of(run), find_alerts(run)
-    islands: list[Row] = [
-        {"id": i}
-        | _figures(report)
-        | recent.fields(i)
-        | tokens.token_fields(accounts.get(i))
-        | {
-            "rejected_deltas": max(
-                (one.rejections.get(i, (0,))[0] for one in run.summaries().values()), default=None
-            )
-        }
-        for i, report in run.islands.items()
-    ]
-    rollbacks = {
-        generation: step for one in run.summaries().values() for generation, step in one.rollbacks.items()
-    }
-    rollbacks |= run.hub_state.rollbacks if run.hub_state else {}
-    status = {
-        "run": run.name,
-        "method": run.method or None,
-        "finished": has_ended(run) and not running(run),
-        "rolled_back_to": rollbacks[max(rollbacks)] if rollbacks else None,
-        "hub_version": run.hub_version,
-        "last_slot": hub.last_slot if (hub := run.current_hub_state()) else recent.last_slot,
-        "tokens": sum(row["tokens"] or 0 for row in islands),
-        **tokens.token_fields(tokens.run_account(run, accounts)),
-        **completion.budget_fields(run),
-        "islands": islands,
-        "warnings": _notes(run, recent) + [alert.message for alert in alerts],
-        "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
-    }
-    verdict = verdict_of(run, alerts)
-    status["islands"] = [
-        {**row, **node_fields(run.islands[row["id"]].summary, row["state"], verdict["time_left_s"])}
-        for row in islands
-    ]
-    return status | {"verdict": verdict}
-
-
-def _figures(report: IslandReport) -> dict[str, Any]:
-    summary, totals, state = report.summary, report.summary.totals, state_of(report)
-    now, validated = totals.t + report.quiet_s, summary.held_out.last()
-    measured = {
-        "loss": summary.loss,
-        "held_out_loss": validated.value if validated else None,
-        "held_out_step": validated.step if validated else None,
-        "held_out_sources": summary.held_out_sources,
-        "delta_norm": norm.value if (norm := summary.delta_norms.last()) else None,
-        "tokens": totals.tokens,
-        "tokens_per_s": tokens_per_s(report),
-        "mfu": summary.mfu if has_speed(report) else None,
-        "delay_s": summary.sync_delay_s,
-        "delay_share": summary.delay_share(),
-        "stall_share": summary.stall_share(),
-        "checkpoint_step": summary.checkpoint_step,
-        "milestone_step": summary.milestone_step,
-        "checkpoint_age_s": None if summary.checkpoint_t is None else now - summary.checkpoint_t,
-        "walltime_left_s": max(0.0, summary.deadline - now) if summary.deadline and state in ACTIVE else None,
-        "bytes_sent": totals.bytes_sent,
-        "bytes_received": totals.bytes_received,
-        "skipped_steps": summary.skipped_steps,
-        "failed_slots": summary.failed_slots,
-        "restarts": max(0, totals.starts - 1),
-        "quiet_s": report.quiet_s,
-        "unmerged_s": unmerged_s(report),
-        "jobs_left": _jobs_left(report),
-        "is_paused": summary.is_chain_stopped and state in ("stopped", "down", "silent"),
-        "job_ended": job_ended_at(report) is not None,
-        "lost_s": summary.timeline.totals() | {"repeated": summary.repeated_s},
-    }
-    return {
-        "state": state,
-        "site": summary.site,
-        "version": summary.package_version or None,
-        "step": None if state == "unknown" else totals.step,
-        "waiting_for": summary.waiting_for if summary.waiting_for and state in ACTIVE else None,
-        "reason": summary.reason or None,
-    } | (dict.fromkeys(measured) if summary.origin is None else measured)
-
-
-def _jobs_left(report: IslandReport) -> int | None:
-    """A job cancels its chain after most fatal errors, which its last report to a hub precedes."""
-    summary = report.summary
-    return None if summary.state == "failed" and summary.jobs_left else summary.jobs_left
-
-
 def warnings_of(run: Run) -> list[str]:
-    return _notes(run, RecentMerges(run)) + alerts_of(run)
+    return _notes(run, tokens.RecentMerges(run)) + alerts_of(run)
 
 
 def remarks(status: Row) -> list[str]:
@@ -234,8 +274,9 @@ def remarks(status: Row) -> list[str]:
     return [warning for warning in status["warnings"] if warning not in active]
 
 
-def _notes(run: Run, recent: RecentMerges) -> list[str]:
-    summaries, found = run.summaries(), []
+def _notes(run: Run, recent: tokens.RecentMerges) -> list[str]:
+    summaries = run.summaries()
+    found = []
     if missing := [str(i) for i in run.islands if i not in summaries]:
         found.append(f"no events from island {', '.join(missing)}; totals cover only the other islands")
     for island, report in run.islands.items():
@@ -263,16 +304,16 @@ def headline(status: Row, *, with_progress: bool = True) -> str:
     ending = "finished" if with_progress else ""
     useful = status.get("tokens_useful")
     beside = "" if useful in (None, status.get("tokens_merged")) else f" ({useful:,} useful)"
+    if (trained := status.get("tokens_trained")) is None:
+        counts = f"{status['tokens']:,} tokens"
+    else:
+        counts = f"{trained:,} tokens trained, {status['tokens_merged']:,} merged{beside}, {status['tokens_lost']:,} lost"
     parts = [
         status["method"],
         ending if status.get("finished") else f"{active} of {islands} running",
         f"{retired} retired" if retired else "",
         "" if status["last_slot"] is None else f"slot {status['last_slot']:,}",
-        f"{status['tokens']:,} tokens"
-        if status.get("tokens_trained") is None
-        else "{tokens_trained:,} tokens trained, {tokens_merged:,} merged{beside}, {tokens_lost:,} lost".format_map(
-            {**status, "beside": beside}
-        ),
+        counts,
         completion.progress_text(status) if with_progress else "",
         "" if (step := status.get("rolled_back_to")) is None else f"last rolled back to step {step:,}",
         f"{skipped:,} bad steps skipped" if skipped else "",
@@ -341,48 +382,6 @@ def status_table(status: Row) -> Table:
     return Table("Islands", [*COLUMNS, *filled([JOBS_LEFT], rows)], rows, caption)
 
 
-# JOINED prometheus
-# A run's status in Prometheus' text format.
-
-CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-PREFIX = "diloco_island_"
-METRICS = {
-    "up": ("up", "Whether the island is running"),
-    "step": ("step", "Latest logged step"),
-    "loss": ("loss", "Latest training loss"),
-    "held_out_loss": ("held_out_loss", "Latest held-out loss"),
-    "delta_norm": ("delta_norm", "L2 norm of the latest deltas"),
-    "rejected_deltas": ("rejected_deltas_total", "Deltas left out as outliers"),
-    "milestone_step": ("milestone_step", "Step of the latest milestone"),
-    "tokens": ("tokens", "Tokens trained"),
-    "steps_trained": ("trained_steps", "Inner steps made, with repeated ones and without skipped ones"),
-    "tokens_trained": ("trained_tokens", "Tokens of those steps"),
-    "tokens_merged": ("merged_tokens", "Trained tokens that have reached the model"),
-    "tokens_useful": ("useful_tokens", "Merged tokens, weighted by their staleness discount"),
-    "tokens_pending": ("pending_tokens", "Trained tokens that can still reach the model"),
-    "tokens_per_s": ("tokens_per_second", "Throughput in the latest logging interval"),
-    "mfu": ("mfu_ratio", "Model FLOPs utilization"),
-    "merge_share": ("merge_ratio", "Share of the recent merges that included the island"),
-    "merge_weight": ("merge_weight_ratio", "Mean weight in the recent merges"),
-    "token_share": ("merge_tokens_ratio", "Mean share of the tokens in the recent merges"),
-    "staleness": ("staleness_slots", "Slots since the island's latest merged update"),
-    "stall_share": ("stall_ratio", "Share of time blocked on exchanges"),
-    "checkpoint_age_s": ("checkpoint_age_seconds", "Age of the latest checkpoint"),
-    "walltime_left_s": ("walltime_left_seconds", "Time until the job ends"),
-    "quiet_s": ("quiet_seconds", "Age of the latest event"),
-    "bytes_sent": ("sent_bytes_total", "Payload sent"),
-    "bytes_received": ("received_bytes_total", "Payload received, including heals"),
-    "failed_slots": ("failed_slots_total", "Slots that failed or that the island missed"),
-    "restarts": ("restarts_total", "Restarts"),
-}
-"""Field of the status -> name and help text."""
-RUN_METRICS = {
-    "budget_tokens": ("budget_tokens", "The token budget"),
-    "budget_merged": ("merged_tokens", "Tokens merged towards the budget"),
-    "time_left_s": ("time_left_seconds", "Time until the budget is spent, at the present throughput"),
-}
-
-
 class RunCollector(Collector):
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -403,37 +402,42 @@ class RunCollector(Collector):
             ([self._run.name, str(row["id"]), row["site"] or ""], row | {"up": row["state"] in ACTIVE})
             for row in status["islands"]
         ]
-        for key, (name, text) in METRICS.items():
+        for key, (name, text) in ISLAND_METRICS.items():
             kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-            family = kind(PREFIX + name, text, labels=labels)
+            family = kind(ISLAND_PREFIX + name, text, labels=labels)
             for values, row in islands:
                 if row[key] is not None:
                     family.add_metric(values, row[key])
             yield family
-        states = GaugeMetricFamily(f"{PREFIX}state", "1 for the current state", labels=[*labels, "state"])
-        lost = GaugeMetricFamily(f"{PREFIX}lost_seconds", "Time lost, by cause", labels=[*labels, "cause"])
-        tokens = GaugeMetricFamily(
-            f"{PREFIX}lost_tokens", "Trained tokens lost, by cause", labels=[*labels, "cause"]
+        states = GaugeMetricFamily(
+            f"{ISLAND_PREFIX}state", "1 for the current state", labels=[*labels, "state"]
+        )
+        lost = GaugeMetricFamily(
+            f"{ISLAND_PREFIX}lost_seconds", "Time lost, by cause", labels=[*labels, "cause"]
+        )
+        lost_tokens = GaugeMetricFamily(
+            f"{ISLAND_PREFIX}lost_tokens", "Trained tokens lost, by cause", labels=[*labels, "cause"]
         )
         for values, row in islands:
             if (causes := row["tokens_lost_by_cause"]) is not None:
                 for cause, amount in (dict.fromkeys(CAUSES, 0) | causes).items():
-                    tokens.add_metric([*values, cause], amount)
+                    lost_tokens.add_metric([*values, cause], amount)
             for state in STATES:
                 states.add_metric([*values, state], state == row["state"])
             for cause, seconds in (row["lost_s"] or {}).items():
                 lost.add_metric([*values, cause], seconds)
-        yield from (states, lost, tokens)
+        yield from (states, lost, lost_tokens)
         alerts = GaugeMetricFamily("diloco_run_alerts", "Active alerts", labels=["run", "kind", "island"])
         raised = Counter(
             (a["kind"], "" if a["island"] is None else str(a["island"])) for a in status["alerts"]
         )
-        for which, count in ({(kind, ""): 0 for kind in KINDS} | raised).items():
-            alerts.add_metric([self._run.name, *which], count)
+        for which, number in ({(kind, ""): 0 for kind in KINDS} | raised).items():
+            alerts.add_metric([self._run.name, *which], number)
         yield alerts
 
 
 def metrics_of(run: Run) -> bytes:
+    """Return the run's status in Prometheus' text format."""
     registry = CollectorRegistry()
     registry.register(RunCollector(run))
     return generate_latest(registry)

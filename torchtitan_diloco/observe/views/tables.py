@@ -1,4 +1,7 @@
-"""Tables for the terminal, web pages and CSV files."""
+"""Tables and charts, as the terminal, CSV files and self-contained web pages show them.
+
+In a page, assets/web/page.js draws the tables, and the charts with Plotly.
+"""
 
 import base64
 import csv
@@ -15,9 +18,21 @@ import msgspec
 
 from torchtitan_diloco.util.units import time_unit
 
-# JOINED tables
-
 Row = Mapping[str, Any]
+
+count = "{:,.0f}".format
+loss = "{:.4f}".format
+percent = "{:.1%}".format
+
+Json = dict[str, Any]
+Mark = tuple[float | None, float | None, str]
+"""A point of a chart, and the text that the pointer shows there."""
+BREAK: Mark = (None, None, "")
+
+PALETTE = (
+    "#2f6fde", "#e8790c", "#1a9c6b", "#c2409a", "#7a5cd6", "#17a2b8", "#a67c00", "#d43f3f",
+    "#5b6b7f", "#7cb518", "#8c564b", "#f08cb4", "#123f8c", "#f2b134", "#0b5d46", "#9db7f0",
+)  # fmt: skip
 
 
 class Column(NamedTuple):
@@ -39,11 +54,6 @@ class Table(NamedTuple):
     columns: Sequence[Column]
     rows: Sequence[Row]
     caption: str = ""
-
-
-count = "{:,.0f}".format
-loss = "{:.4f}".format
-percent = "{:.1%}".format
 
 
 def short_count(number: float) -> str:
@@ -68,7 +78,7 @@ def printable(text: str) -> str:
 def to_csv(keys: Sequence[str], rows: Sequence[Row]) -> str:
     """Write unformatted values. Text that a spreadsheet would evaluate gets a leading apostrophe."""
 
-    def literal(value: Any) -> Any:
+    def literal(value: object) -> object:
         if not isinstance(value, str):
             return value
         text = printable(value)
@@ -76,24 +86,9 @@ def to_csv(keys: Sequence[str], rows: Sequence[Row]) -> str:
 
     out = io.StringIO()
     csv.writer(out).writerow(keys)
-    csv.writer(out, quoting=csv.QUOTE_NONNUMERIC).writerows(
-        [literal(row[key]) for key in keys] for row in rows
-    )
+    writer = csv.writer(out, quoting=csv.QUOTE_NONNUMERIC)
+    writer.writerows([literal(row[key]) for key in keys] for row in rows)
     return out.getvalue()
-
-
-# JOINED page
-# Self-contained web pages. assets/web/page.js draws their tables, and their charts with Plotly.
-
-Json = dict[str, Any]
-Mark = tuple[float | None, float | None, str]
-"""A point of a chart, and the text that the pointer shows there."""
-BREAK: Mark = (None, None, "")
-
-PALETTE = (
-    "#2f6fde", "#e8790c", "#1a9c6b", "#c2409a", "#7a5cd6", "#17a2b8", "#a67c00", "#d43f3f",
-    "#5b6b7f", "#7cb518", "#8c564b", "#f08cb4", "#123f8c", "#f2b134", "#0b5d46", "#9db7f0",
-)  # fmt: skip
 
 
 def label(text: str) -> str:
@@ -136,18 +131,18 @@ def _scatter(name: str, index: int, marks: Sequence[Mark]) -> Json:
     return {"name": label(name), "legendgroup": str(index), "hovertemplate": hover, **columns(marks)}
 
 
-def time_axis(title: str, longest_s: float, **options: Any) -> tuple[int, Json]:
+def time_axis(title: str, longest_s: float, **options: object) -> tuple[int, Json]:
     """Return the seconds per unit of an axis, and the layout with that x axis. The page keeps a zoom if the unit changes."""
     unit, symbol = time_unit(longest_s)
     return unit, {"xaxis": axis(f"{title} ({symbol})", **options), "meta": {"unit": unit}}
 
 
-def axis(title: str, **options: Any) -> Json:
+def axis(title: str, **options: object) -> Json:
     return {"title": {"text": title, "standoff": 8}, **options}
 
 
 def chart(
-    title: str, traces: Iterable[Json], empty: str = "No data yet.", wide: bool = False, **layout: Any
+    title: str, traces: Iterable[Json], empty: str = "No data yet.", wide: bool = False, **layout: object
 ) -> Json:
     """Build a chart with a Plotly ``layout``. Without data it shows the text ``empty``."""
     data = [trace for trace in traces if any(y is not None for y in trace["y"])]

@@ -1,4 +1,4 @@
-"""What became of a run's tokens, from the accounts of its islands."""
+"""What became of a run's tokens: how many of each island's were merged or lost, and their weight in recent merges."""
 
 import math
 from collections import Counter, defaultdict
@@ -15,13 +15,11 @@ from torchtitan_diloco.observe.views.tables import Column, count
 from torchtitan_diloco.outer.quorum import LEAST_RATIO, low_weight_warning
 from torchtitan_diloco.store.events import NO_DATA
 
-# JOINED tokens
-
 LOST_SHARE = 0.01
 """An island that loses more of its tokens to one cause gets a warning."""
 OVERWRITTEN_SHARE = 0.25
 """The same for overwritten steps, of which Streaming DiLoCo loses a few by design."""
-RECENT_SHARE = 0.25
+RECENT_LOST_SHARE = 0.25
 """The same for the latest steps, which hardly move the share of a long run."""
 
 COLUMNS = (
@@ -60,7 +58,8 @@ def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | 
     """
     if not accounts:
         return None
-    whole, hub = total(accounts.values()), run.current_hub_state()
+    whole = total(accounts.values())
+    hub = run.current_hub_state()
     more = (hub.merged_tokens or 0) - hub.inherited_tokens - whole.merged if hub else 0
     lost = Counter(whole.lost)
     unconfirmed = sum(summary.unconfirmed_tokens for summary in run.summaries().values())
@@ -101,7 +100,8 @@ def _without_slots(summary: Summary) -> TokenCounts | None:
     """Each step of a method without slots is in the model at once, and is lost only if it has to be repeated."""
     if method_traits(summary.method).has_slots or not summary.step_tokens:
         return None
-    merged, lost = summary.totals.tokens, summary.repeated_tokens
+    merged = summary.totals.tokens
+    lost = summary.repeated_tokens
     return TokenCounts(
         (merged + lost) // summary.step_tokens, merged + lost, merged, {"crash": lost} if lost else {}
     )
@@ -149,32 +149,29 @@ def token_lines(accounts: Mapping[int, TokenCounts], islands: Iterable[int] = ()
 def large_losses(island: int, counts: TokenCounts, summary: Summary) -> Iterator[tuple[str, bool]]:
     """Yield a warning for each large loss, and whether its cause was at work in the last one or two ``LOSS_WINDOW``."""
     earlier = summary.earlier_accounts[0] if len(summary.earlier_accounts) > 1 else TokenCounts()
-    if summary.account is None and all(
-        summary.totals.step - f.step > LOSS_WINDOW for f in summary.faults[-1:]
-    ):
+    has_recent_fault = any(summary.totals.step - fault.step <= LOSS_WINDOW for fault in summary.faults[-1:])
+    if summary.account is None and not has_recent_fault:
         earlier = counts  # without slots, only a fault loses work
     for cause, tokens in counts.lost.items():
         if cause in ("rollback", "fork"):  # the operator has asked for it, or the `fork` alert reports it
             continue
-        share, why = tokens / max(1, counts.trained), CAUSES.get(cause, cause)
+        share = tokens / max(1, counts.trained)
+        why = CAUSES.get(cause, cause)
         recent = (tokens - earlier.lost.get(cause, 0)) / max(1, counts.trained - earlier.trained)
         limit = OVERWRITTEN_SHARE if cause == "overwrite" else LOST_SHARE
         if share > limit:
             yield f"island {island} lost {share:.1%} of its trained tokens: {why}", recent > limit
-        elif recent > RECENT_SHARE:
+        elif recent > RECENT_LOST_SHARE:
             steps = counts.steps - earlier.steps
             yield f"island {island} lost {recent:.1%} of the tokens of its last {steps:,} steps: {why}", True
 
 
-# JOINED shares
-# Each island's part in the run's recent merges, from the weights that the slots recorded.
-
-
 class RecentMerges:
-    """The last ``RECENT`` committed slots that any island has seen."""
+    """Each island's part in the last ``RECENT`` committed slots that any island has seen, by their recorded weights."""
 
     def __init__(self, run: Run) -> None:
-        self._run, self._traits = run, method_traits(run.method)
+        self._run = run
+        self._traits = method_traits(run.method)
         # With gossip, each island sees a different merge in the same slot.
         slots: dict[int, dict[int, Merge]] = defaultdict(dict)
         for island, report in run.islands.items():
@@ -222,7 +219,7 @@ class RecentMerges:
 
     def _weight(self, island: int) -> float:
         return fmean(
-            fmean(_weight(merge, island) for merge in views.values()) for views in self._slots.values()
+            fmean(_weight_in(merge, island) for merge in views.values()) for views in self._slots.values()
         )
 
     def _token_share(self, island: int) -> float | None:
@@ -234,7 +231,7 @@ class RecentMerges:
         own = [(merge, shares) for merge, shares in self._token_shares if island in merge.participants]
         if not own:
             return 0.0 if self._slots else None
-        known = [(_weight(merge, island), shares[island]) for merge, shares in own if island in shares]
+        known = [(_weight_in(merge, island), shares[island]) for merge, shares in own if island in shares]
         if not (weight := sum(weight for weight, _ in known)):
             return None
         return min(1.0, self._weight(island) * sum(share for _, share in known) / weight)
@@ -247,13 +244,13 @@ class RecentMerges:
         known = {i: own for i, (_, own) in seen.items() if own and i in merge.participants}
         unknown = set(merge.participants) - known.keys()
         if self._traits.gossip:  # no event has the sum
-            total = 0 if unknown else sum(known.values())
+            whole = 0 if unknown else sum(known.values())
         else:
-            total = max(tokens for tokens, _ in seen.values())
+            whole = max(tokens for tokens, _ in seen.values())
             if len(unknown) == 1:
-                known[unknown.pop()] = total - sum(known.values())
-        return {i: tokens / total for i, tokens in known.items() if 0 < tokens <= total}
+                known[unknown.pop()] = whole - sum(known.values())
+        return {i: tokens / whole for i, tokens in known.items() if 0 < tokens <= whole}
 
 
-def _weight(merge: Merge, island: int) -> float:
+def _weight_in(merge: Merge, island: int) -> float:
     return dict(zip(merge.participants, merge.weights, strict=False)).get(island, 0.0)
