@@ -191,7 +191,7 @@ def require_embeddings(samples: Samples, path: str, *, size: int, written: bool)
     require_vocabulary(path=path, needed=samples.vocab_size, size=size, written=written)
 
 
-def identities(opened: Mapping[str, Samples]) -> Identities:
+def identities(opened: Mapping[str, Samples]) -> dict[str, dict[str, Any]]:
     return {path: {"digest": one.digest, "sequences": len(one)} for path, one in opened.items()}
 
 

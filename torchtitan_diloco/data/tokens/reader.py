@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate, groupby, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -40,9 +40,6 @@ from torchtitan_diloco.data.tokens.listing import SETTING, companions
 from torchtitan_diloco.data.tokens.megatron import read_index
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Finding, UserError
-
-if TYPE_CHECKING:
-    from tokenizers import Tokenizer
 
 _TOKENIZER_SETTING = "model.hf_assets_path"
 
@@ -73,8 +70,8 @@ class Vocabulary:
     """Whether the tokenizer begins a prompt with BOS. GPT-2's and SmolLM2's name that token, but never add it."""
     special_ids: frozenset[int] = frozenset()
     """All added tokens, as opposed to those that were learned from text."""
-    tokenizer: "Tokenizer | None" = field(default=None, compare=False, repr=False)
-    """None unless the folder has a tokenizer.json."""
+    tokenizer: Any = field(default=None, compare=False, repr=False)
+    """The ``tokenizers.Tokenizer``, if the folder has a tokenizer.json."""
 
 
 def vocabulary_of(tokenizer_dir: str | Path) -> Vocabulary:
@@ -333,7 +330,6 @@ def _agreement(file: TokenFile, vocabulary: Vocabulary) -> float:
     """
     ids = MappedFile(file).ids
     tokenizer = vocabulary.tokenizer
-    assert tokenizer is not None
     if tokenizer.decoder is None:  # it then joins tokens with spaces, which is not the text
         return 1.0
     recurs: list[bool] = []
