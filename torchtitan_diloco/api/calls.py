@@ -1,4 +1,4 @@
-"""Run a task of `worker` in a child process.
+"""Run a task of `worker` in a child process, with the caller's plug-ins, and show its output.
 
 The commands install signal handlers, adopt orphans, adapt PyTorch to the CPU and hold GPU memory. A child process keeps all
 of that away from the caller, which may be any thread of a notebook.
@@ -23,8 +23,10 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.outer.registry import EXTENSIBLE, MERGE, SHIPPED, installed, registered_by
 from torchtitan_diloco.util.process import Child
 
-# JOINED progress
-# Show a child's output, with one progress bar in place of the launcher's periodic lines.
+RUNNING = "TORCHTITAN_DILOCO_API_TASKS"
+"""Environment variable that lists the tasks of a process's ancestors."""
+POLL_S = 0.1
+KEPT_LINES = 40
 
 _PROGRESS = re.compile(
     r"\[(?P<time>[\d:]+)\] island (?P<island>\d+) [^:]+: step (?P<step>\d+)"
@@ -32,82 +34,6 @@ _PROGRESS = re.compile(
 )
 """A line of ``workflows.run.display.View``."""
 BAR_WIDTH = 24
-
-
-class Output:
-    """Prints lines to ``sys.stdout``, which is all that a notebook shows. A file or a pipe gets them unchanged."""
-
-    def __init__(self) -> None:
-        self._can_redraw = "ipykernel" in sys.modules or getattr(sys.stdout, "isatty", bool)()
-        self._islands: dict[str, tuple[float, str]] = {}
-        self._drawn = 0  # the length of the bar on the last line
-
-    def show(self, line: str) -> None:
-        found = _PROGRESS.match(line) if self._can_redraw else None
-        erase = f"\r{' ' * self._drawn}\r" if self._drawn else ""
-        text = self._bar(found) if found else line
-        self._drawn = len(text) if found else 0
-        print(erase + text, end="", flush=True)  # noqa: T201
-
-    def _bar(self, found: re.Match[str]) -> str:
-        """Describe the most advanced island."""
-        own = int(found["step"]) / int(found["steps"]) if found["steps"] else float(found["percent"]) / 100
-        self._islands[found["island"]] = min(own, 1.0), f"step {found['step']}, loss {found['loss']}"
-        share, figures = max(self._islands.values())
-        return f"{share:4.0%} |{'#' * round(share * BAR_WIDTH):<{BAR_WIDTH}}| {found['time']}, {figures}"
-
-
-# JOINED plugins
-# Let the processes of a local run use the plug-ins that the caller has imported but not installed.
-
-
-def declare_plugins(folder: Path) -> None:
-    """Write entry points for the caller's plug-ins, which count as installed wherever ``folder`` is on sys.path."""
-    lines = []
-    for setting in EXTENSIBLE:
-        lines.append(f"[torchtitan_diloco.{setting}]")
-        for name, module in registered_by(setting).items():
-            if not _obstacle(setting, name, module) and not installed(setting)[name]:
-                lines.append(f"{name} = {module}")
-    package = folder / "local_plugins-0.dist-info"
-    package.mkdir()
-    (package / "METADATA").write_text("Name: local-plugins\nVersion: 0\n")
-    (package / "entry_points.txt").write_text("\n".join(lines), encoding="utf-8")
-
-
-def require_importable(file: str | Path, settings: Sequence[str]) -> None:
-    """Raise UserError if the run uses a plug-in that only the caller's process can have."""
-    for setting in EXTENSIBLE:
-        for name, module in registered_by(setting).items():
-            obstacle = _obstacle(setting, name, module)
-            if obstacle and name in _used_names(file, settings, setting):
-                raise UserError(f'{setting}: "{name}" {obstacle}')
-
-
-def _obstacle(setting: str, name: str, module: str) -> str:
-    """Say why other processes cannot use a plug-in, and what to do; "" if they can."""
-    if name in SHIPPED[setting] and not installed(setting)[name]:
-        return "is a built-in name, so the islands would ignore your code; restart Python and register another name"
-    if module == "__main__":
-        return (
-            "is registered by this script or notebook, which the islands cannot import; move the code to a file such as "
-            "my_plugin.py (in a notebook, begin its cell with `%%writefile my_plugin.py`), and `import my_plugin`"
-        )
-    return ""
-
-
-def _used_names(file: str | Path, settings: Sequence[str], setting: str) -> set[str]:
-    config = load_config(file, settings).config
-    groups = config.semi_sync.merge.rules if setting == MERGE else []
-    return {get(config, setting), *(group.method for group in groups)}
-
-
-# JOINED calls
-
-RUNNING = "TORCHTITAN_DILOCO_API_TASKS"
-"""Environment variable that lists the tasks of a process's ancestors."""
-POLL_S = 0.1
-KEPT_LINES = 40
 
 
 def call(
@@ -126,7 +52,7 @@ def call(
             '`if __name__ == "__main__":`'
         )
     with TemporaryDirectory(prefix="torchtitan-diloco-") as folder:
-        declare_plugins(Path(folder))
+        _declare_plugins(Path(folder))
         Path(folder, "arguments.json").write_text(json.dumps(arguments, default=os.fspath))
         environment = os.environ | {
             RUNNING: " ".join([*running, task]),
@@ -184,3 +110,70 @@ def _follow(child: Child, *, quiet: bool, stop: Event | None) -> str:
     if interrupt is not None:
         raise interrupt
     return "".join(lines)
+
+
+class Output:
+    """Prints a child's lines to ``sys.stdout``, which is all that a notebook shows.
+
+    One progress bar takes the place of the launcher's periodic lines. A file or a pipe gets them unchanged.
+    """
+
+    def __init__(self) -> None:
+        self._can_redraw = "ipykernel" in sys.modules or getattr(sys.stdout, "isatty", bool)()
+        self._islands: dict[str, tuple[float, str]] = {}
+        self._drawn = 0  # the length of the bar on the last line
+
+    def show(self, line: str) -> None:
+        found = _PROGRESS.match(line) if self._can_redraw else None
+        erase = f"\r{' ' * self._drawn}\r" if self._drawn else ""
+        text = self._bar(found) if found else line
+        self._drawn = len(text) if found else 0
+        print(erase + text, end="", flush=True)  # noqa: T201
+
+    def _bar(self, found: re.Match[str]) -> str:
+        """Describe the most advanced island."""
+        own = int(found["step"]) / int(found["steps"]) if found["steps"] else float(found["percent"]) / 100
+        self._islands[found["island"]] = min(own, 1.0), f"step {found['step']}, loss {found['loss']}"
+        share, figures = max(self._islands.values())
+        return f"{share:4.0%} |{'#' * round(share * BAR_WIDTH):<{BAR_WIDTH}}| {found['time']}, {figures}"
+
+
+def _declare_plugins(folder: Path) -> None:
+    """Write entry points for the caller's uninstalled plug-ins, for the processes that have ``folder`` on sys.path."""
+    lines = []
+    for setting in EXTENSIBLE:
+        lines.append(f"[torchtitan_diloco.{setting}]")
+        for name, module in registered_by(setting).items():
+            if not _obstacle(setting, name, module) and not installed(setting)[name]:
+                lines.append(f"{name} = {module}")
+    package = folder / "local_plugins-0.dist-info"
+    package.mkdir()
+    (package / "METADATA").write_text("Name: local-plugins\nVersion: 0\n")
+    (package / "entry_points.txt").write_text("\n".join(lines), encoding="utf-8")
+
+
+def require_importable(file: str | Path, settings: Sequence[str]) -> None:
+    """Raise UserError if the run uses a plug-in that only the caller's process can have."""
+    for setting in EXTENSIBLE:
+        for name, module in registered_by(setting).items():
+            obstacle = _obstacle(setting, name, module)
+            if obstacle and name in _used_names(file, settings, setting):
+                raise UserError(f'{setting}: "{name}" {obstacle}')
+
+
+def _obstacle(setting: str, name: str, module: str) -> str:
+    """Return why other processes cannot use a plug-in, with the remedy; "" if they can."""
+    if name in SHIPPED[setting] and not installed(setting)[name]:
+        return "is a built-in name, so the islands would ignore your code; restart Python and register another name"
+    if module == "__main__":
+        return (
+            "is registered by this script or notebook, which the islands cannot import; move the code to a file such as "
+            "my_plugin.py (in a notebook, begin its cell with `%%writefile my_plugin.py`), and `import my_plugin`"
+        )
+    return ""
+
+
+def _used_names(file: str | Path, settings: Sequence[str], setting: str) -> set[str]:
+    config = load_config(file, settings).config
+    groups = config.semi_sync.merge.rules if setting == MERGE else []
+    return {get(config, setting), *(group.method for group in groups)}

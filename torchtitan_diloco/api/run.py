@@ -1,4 +1,4 @@
-"""Read, evaluate and export a run's folder."""
+"""Read, evaluate and export a run's folder, also after it is moved."""
 
 import json
 from collections.abc import Iterator
@@ -18,51 +18,6 @@ from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.figures import Score, scores
 from torchtitan_diloco.observe.reading import RESUMES, EventTail, curve
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
-
-# JOINED location
-# Follow a run's folder when it is moved.
-
-
-class Location:
-    """The folder of the run that was in ``folder`` at first.
-
-    A run is known by its id, or by an island's first event if torchrun or Slurm has started it. A folder with neither, such
-    as a milestone's, is known only by its path.
-    """
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        run = RunPaths(folder)
-        files = [run.launch_record, *run.island_files(IslandPaths.events).values()]
-        self._file = next(filter(_identity, files), files[0]).relative_to(folder)
-        self._identity = _identity(folder / self._file)
-
-    def find(self) -> Path:
-        """Return the current folder. Raises UserError if the run is gone, rather than read another."""
-        last = self._folder
-        if not self._identity:
-            return last
-        # `run` moves a folder to NAME.TIME, so those come before any copy of it.
-        places = [
-            last.parent.glob(f"{escape(last.name)}.[0-9]*"),
-            *(top.glob(pattern) for top in last.parents[:2] for pattern in ("*/", "*/*/")),
-        ]
-        for folder in chain([last], *places):
-            if _identity(folder / self._file) == self._identity:
-                self._folder = folder
-                return folder
-        raise UserError(
-            f"the run that was in {last} has been deleted or moved far away; open its new folder with api.Run"
-        )
-
-
-def _identity(file: Path) -> str:
-    with suppress(OSError, ValueError, KeyError, TypeError), file.open("rb") as stream:
-        return str(json.load(stream)["run_id"] if file.suffix == ".json" else json.loads(stream.readline()))
-    return ""
-
-
-# JOINED run
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -86,12 +41,6 @@ class Evaluation:
     averaged_steps: tuple[int, ...] = ()
 
 
-def _require_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
-    if value not in choices:
-        listed = " or ".join(f'"{choice}"' for choice in choices)
-        raise UserError(f"{name}: must be {listed}, not {value!r}")
-
-
 class Run:
     """A run on this machine's disks, whoever started it. Each method rereads the files, so training may continue.
 
@@ -108,7 +57,7 @@ class Run:
         self._path = Path(path).expanduser().absolute()
         folders = [folder.absolute() for folder in run_folders(self._path)]
         self._first_folder = folders[0]
-        self._locations = [Location(folder) for folder in folders]
+        self._locations = [_Location(folder) for folder in folders]
         if not self.folder.is_dir():
             raise UserError(
                 f"there is no folder {self.folder}; give the folder of a run that has started, "
@@ -116,7 +65,7 @@ class Run:
             )
 
     def __repr__(self) -> str:
-        with suppress(UserError):
+        with suppress(UserError):  # the run may be gone, and repr must not raise
             return f"Run({str(self.folder)!r})"
         return f"<Run that was in {self._first_folder}>"
 
@@ -128,7 +77,7 @@ class Run:
     @folder.setter
     def folder(self, folder: str | Path) -> None:
         self._first_folder = Path(folder).expanduser().absolute()
-        self._locations[0] = Location(self._first_folder)
+        self._locations[0] = _Location(self._first_folder)
 
     @property
     def islands(self) -> list[int]:
@@ -304,8 +253,55 @@ class Run:
         folders = [place.find() for place in self._locations]
         run = next((folder for folder in folders if island in RunPaths(folder).island_folders()), folders[0])
         # A run of torchrun has no config.toml, so its own file serves as long as that still names this folder.
-        with suppress(UserError):
+        with suppress(UserError):  # that file may have been deleted or edited since
             if not RunPaths(run).config.is_file() and run_folders(self._path, island)[0].absolute() == run:
                 run = self._path
         options["island"] = island
         return [str(run), *(f"--{name}={value}" for name, value in options.items() if value is not None)]
+
+
+class _Location:
+    """The folder of the run that was in ``folder`` at first.
+
+    A run is known by its id, or by an island's first event if torchrun or Slurm has started it. A folder with neither, such
+    as a milestone's, is known only by its path.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        run = RunPaths(folder)
+        files = [run.launch_record, *run.island_files(IslandPaths.events).values()]
+        self._file = next(filter(_identity, files), files[0]).relative_to(folder)
+        self._identity = _identity(folder / self._file)
+
+    def find(self) -> Path:
+        """Return the current folder. Raises UserError if the run is gone, rather than read another."""
+        last = self._folder
+        if not self._identity:
+            return last
+        # `run` moves a folder to NAME.TIME, so those come before any copy of it.
+        places = [
+            last.parent.glob(f"{escape(last.name)}.[0-9]*"),
+            *(top.glob(pattern) for top in last.parents[:2] for pattern in ("*/", "*/*/")),
+        ]
+        for folder in chain([last], *places):
+            if _identity(folder / self._file) == self._identity:
+                self._folder = folder
+                return folder
+        raise UserError(
+            f"the run that was in {last} has been deleted or moved far away; open its new folder with api.Run"
+        )
+
+
+def _identity(file: Path) -> str:
+    """Return the run's id in a launch record, or the first event of a log."""
+    # Most folders that are searched lack the file, and a malformed one identifies no run.
+    with suppress(OSError, ValueError, KeyError, TypeError), file.open("rb") as stream:
+        return str(json.load(stream)["run_id"] if file.suffix == ".json" else json.loads(stream.readline()))
+    return ""
+
+
+def _require_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
+    if value not in choices:
+        listed = " or ".join(f'"{choice}"' for choice in choices)
+        raise UserError(f"{name}: must be {listed}, not {value!r}")

@@ -1,4 +1,7 @@
-"""Parse a command's arguments with tyro, after rewriting their other spellings to the ones that --help shows."""
+"""Parse a command's arguments with tyro, after rewriting their other spellings to the ones that --help shows.
+
+A command that takes a TOML file also accepts `--section.key value` overrides, which are split off first.
+"""
 
 import inspect
 import re
@@ -17,63 +20,13 @@ from torchtitan_diloco.config.parsing.values import keys_named
 from torchtitan_diloco.config.schema.fields import keys, schema_name
 from torchtitan_diloco.errors import UserError
 
-# JOINED overrides
-# Settings on the command line of a command that takes a TOML file.
-
-BOOLEAN = ("true", "false", "yes", "no", "on", "off", "1", "0")
-"""Words treated as boolean values. Only the first two are valid; the others produce an error later."""
-
-
-def split_overrides(argv: Sequence[str], flags: Sequence[str] = ()) -> tuple[list[str], list[str]]:
-    """Split ``argv`` into the command's own arguments and `--section.key [value]` overrides.
-
-    The word after a key, known or not, is its value unless it starts with `--`. A boolean key may omit its value, even
-    before a path. ``flags`` are the command's own, even if they contain a dot.
-    """
-    own: list[str] = []
-    overrides: list[str] = []
-    words = list(argv)
-    while words:
-        word = words.pop(0)
-        name = word.partition("=")[0]
-        if not (name.startswith("--") and "." in name) or name in flags:
-            own.append(word)
-            continue
-        overrides.append(word)
-        kind = keys().get(schema_name(word[2:].replace("-", "_")))
-        alone = kind is not None and kind.base == "bool" and (not words or _is_place(words[0]))
-        if not alone and "=" not in word and words and not words[0].startswith("--"):
-            overrides.append(words.pop(0))
-    return own, overrides
-
-
-def merge_repeated(argv: Sequence[str], options: Sequence[str]) -> list[str]:
-    """Rewrite ``--input a --input b`` as ``--input a b``, because tyro keeps only the last occurrence."""
-    groups: list[list[str]] = [[]]
-    for word in argv:
-        if word.startswith("-"):
-            groups.append([])
-        groups[-1].append(word)
-    for option in options:
-        repeats = [group for group in groups if group and group[0].partition("=")[0] == option]
-        if len(repeats) > 1:
-            values = [value for flag, *rest in repeats for value in (*flag.split("=", 1)[1:], *rest)]
-            for group in repeats:
-                group.clear()
-            repeats[0] += [option, *values]
-    return [word for group in groups for word in group]
-
-
-def _is_place(word: str) -> bool:
-    return word.lower() not in BOOLEAN and (word.endswith(".toml") or "/" in word or Path(word).exists())
-
-
-# JOINED arguments
-
 T = TypeVar("T")
 
 POSITIONAL = "positional"
 """The spelling of a value that has no flag before it."""
+
+_BOOLEAN = ("true", "false", "yes", "no", "on", "off", "1", "0")
+"""Words treated as boolean values. Only the first two are valid; the others produce an error later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +115,29 @@ def arguments_of(options: type) -> Iterator[Argument]:
         yield from arguments_of(argument.kind) if is_nested else [argument]
 
 
+def split_overrides(argv: Sequence[str], flags: Sequence[str] = ()) -> tuple[list[str], list[str]]:
+    """Split ``argv`` into the command's own arguments and `--section.key [value]` overrides.
+
+    The word after a key, known or not, is its value unless it starts with `--`. A boolean key may omit its value, even
+    before a path. ``flags`` are the command's own, even if they contain a dot.
+    """
+    own: list[str] = []
+    overrides: list[str] = []
+    words = list(argv)
+    while words:
+        word = words.pop(0)
+        name = word.partition("=")[0]
+        if not (name.startswith("--") and "." in name) or name in flags:
+            own.append(word)
+            continue
+        overrides.append(word)
+        kind = keys().get(schema_name(word[2:].replace("-", "_")))
+        alone = kind is not None and kind.base == "bool" and (not words or _is_place(words[0]))
+        if not alone and "=" not in word and words and not words[0].startswith("--"):
+            overrides.append(words.pop(0))
+    return own, overrides
+
+
 @dataclass(frozen=True)
 class Parser(Generic[T]):
     """The arguments of a command. docs/reference/cli.md is generated from the parsers that the commands' modules define."""
@@ -200,7 +176,7 @@ class Parser(Generic[T]):
             _suggest_settings(own, arguments)
         # tyro would keep only the last occurrence of a flag that takes several values.
         lists = [argument.spelling for argument in arguments if argument.takes_list]
-        words = merge_repeated([*first, *respell(own[len(first) :], arguments)], lists)
+        words = _merge_repeated([*first, *_respell(own[len(first) :], arguments)], lists)
         description = self.summary if self.subcommands else None
         options = tyro.cli(self.options, args=words, prog=f"{PROGRAM} {self.name}", description=description)
         if overrides and type(options) is not self.with_settings:
@@ -214,9 +190,11 @@ class Parser(Generic[T]):
 def _suggest_settings(words: Sequence[str], arguments: Sequence[Argument]) -> None:
     """Raise UserError for a setting that lacks its section or its dashes, which tyro would only call unrecognized."""
     flags = {spelling: argument for argument in arguments for spelling in argument.spellings}
+    if {"-h", "--help"} & set(words):
+        return
     takes_value = False
     takes_several = False
-    for word in () if {"-h", "--help"} & set(words) else words:
+    for word in words:
         if not _is_flag(word):
             if is_bare_setting(word) and not takes_value:
                 raise UserError(f"{word}: unexpected argument; write --{word}")
@@ -232,22 +210,28 @@ def _suggest_settings(words: Sequence[str], arguments: Sequence[Argument]) -> No
             raise UserError(f"{flag}: unknown option; did you mean {' or '.join(similar)}?")
 
 
-def respell(argv: Sequence[str], arguments: Sequence[Argument]) -> list[str]:
+def _respell(argv: Sequence[str], arguments: Sequence[Argument]) -> list[str]:
     """Rewrite each argument to its usual spelling. Raises UserError if two spellings have different values."""
     flags = {spelling: argument for argument in arguments for spelling in argument.spellings}
     positions = [argument for argument in arguments if POSITIONAL in argument.spellings]
     given: dict[str, dict[str, tuple[str, str]]] = defaultdict(dict)
-    words, rewritten = list(argv), list[str]()
+    words = list(argv)
+    rewritten: list[str] = []
     while words and words[0] != "--":
-        word, spelling = words.pop(0), POSITIONAL
+        word = words.pop(0)
+        spelling = POSITIONAL
         if _is_flag(word):
             flag, equals, _ = word.partition("=")
-            argument = flags.get(spelling := flag.replace("_", "-"))
+            spelling = flag.replace("_", "-")
+            argument = flags.get(spelling)
             has_value = argument and argument.kind is not bool and words and not _is_flag(words[0])
             written = [word, words.pop(0)] if has_value and not equals else [word]
-            value = word.partition("=")[2] if equals else written[1] if written[1:] else None
+            next_word = written[1] if written[1:] else None
+            value = word.partition("=")[2] if equals else next_word
         else:
-            argument, written, value = positions.pop(0) if positions else None, [word], word
+            argument = positions.pop(0) if positions else None
+            written = [word]
+            value = word
         if argument is None or len(argument.spellings) == 1:
             rewritten += written
             continue
@@ -260,9 +244,8 @@ def respell(argv: Sequence[str], arguments: Sequence[Argument]) -> list[str]:
         seen = given[argument.field.name]
         for other, (text, earlier) in seen.items():
             # The last value of a repeated flag wins, but a positional argument cannot be repeated.
-            if (other != spelling or argument.spelling == POSITIONAL) and not _is_same(
-                earlier, value, argument
-            ):
+            must_agree = other != spelling or argument.spelling == POSITIONAL
+            if must_agree and not _is_same(earlier, value, argument):
                 raise UserError(
                     f"{text} and {' '.join(written)} set the same thing differently; give only one"
                 )
@@ -286,3 +269,24 @@ def _is_same(first: str, second: str, argument: Argument) -> bool:
         except ValueError:
             return first == second
     return Path(first) == Path(second)
+
+
+def _merge_repeated(argv: Sequence[str], options: Sequence[str]) -> list[str]:
+    """Rewrite ``--input a --input b`` as ``--input a b``, because tyro keeps only the last occurrence."""
+    groups: list[list[str]] = [[]]
+    for word in argv:
+        if word.startswith("-"):
+            groups.append([])
+        groups[-1].append(word)
+    for option in options:
+        repeats = [group for group in groups if group and group[0].partition("=")[0] == option]
+        if len(repeats) > 1:
+            values = [value for flag, *rest in repeats for value in (*flag.split("=", 1)[1:], *rest)]
+            for group in repeats:
+                group.clear()
+            repeats[0] += [option, *values]
+    return [word for group in groups for word in group]
+
+
+def _is_place(word: str) -> bool:
+    return word.lower() not in _BOOLEAN and (word.endswith(".toml") or "/" in word or Path(word).exists())

@@ -1,20 +1,48 @@
-"""Standard streams that survive a closed pipe, as when `head` exits or Ctrl-C ends `tee` first.
+"""Standard streams that wrap long lines on a terminal, and survive a closed pipe.
 
-This module has no slow imports.
+A pipe closes when `head` exits, or when Ctrl-C ends `tee` first. This module has no slow imports.
 """
 
-import contextlib
 import io
 import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from typing import Any, TextIO
 
 from torchtitan_diloco.errors import Finding
 
-# JOINED stdio
+_ESCAPE = r"\x1b\[[0-9;?]*[A-Za-z]"
+_PROGRAMS = (
+    "torchtitan-diloco|torchrun|bash|cd|nohup|systemctl|loginctl|kill|ssh|scp|rsync|sbatch|srun|pip|python3?"
+)
+_WORD = re.compile(
+    rf"""(?P<gap>\ *)(?P<word>
+        (?:^|(?<=[: ]\ ))(?:(?:{_PROGRAMS})\ (?!\ )|(?:export\ )?[A-Z_]+=).*  # a command, to the end of its line
+      | (?:
+            `[^`]*` | "[^"]*" | (?<!\w)'[^']*'  # quoted text
+          | \ =\                                # key = value
+          | /[\w.-]+(?:\ [\w.-]+)(?=/)          # a folder with a space in its name
+          | [^ ]
+        )+
+    )""",
+    re.VERBOSE,
+)
+_VERBATIM = re.compile(r" *(--\w+\.|[\w.\[\]]+ += |[{\"#/]|\*/\d)")
+"""The start of a line of overrides, TOML, JSON, a crontab or a script, or of a line that begins with a path."""
+
+
+def print_findings(findings: Iterable[Finding]) -> None:
+    """Print findings to stderr, because stdout may carry a job script or a table."""
+    for finding in findings:
+        print(finding.line, file=sys.stderr)
+
+
+def escape_unencodable_output() -> None:
+    """Print characters that the locale cannot encode as escapes, as stderr does."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 class BestEffortStream:
@@ -54,28 +82,16 @@ class BestEffortStream:
             to_nowhere(self._stream)
 
 
-def print_findings(findings: Iterable[Finding]) -> None:
-    """Print findings to stderr, because stdout may carry a job script or a table."""
-    for finding in findings:
-        print(finding.line, file=sys.stderr)
-
-
-def escape_unencodable_output() -> None:
-    """Print characters that the locale cannot encode as escapes, as stderr does."""
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
-        sys.stdout.reconfigure(errors="backslashreplace")
-
-
 def to_nowhere(stream: TextIO) -> None:
     """Redirect the stream's file descriptor, if any, to the null device."""
-    with contextlib.suppress(OSError):
+    with suppress(OSError):  # a stream in memory has no descriptor
         descriptor = stream.fileno()
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, descriptor)
         os.close(nowhere)
 
 
-@contextlib.contextmanager
+@contextmanager
 def best_effort_output() -> Iterator[None]:
     """Ignore closed stdout and stderr pipes within this context.
 
@@ -94,34 +110,11 @@ def best_effort_output() -> Iterator[None]:
         sys.stdout, sys.stderr = before
 
 
-# JOINED wrapping
-# Break the long lines of every command between words, at the width of the terminal.
-#
-# Pipes and files get each line whole, because scripts read them. Commands, paths and TOML are never broken either: the
-# terminal folds a long one, and it is still copied as one line. This module has no slow imports.
-
-_ESCAPE = r"\x1b\[[0-9;?]*[A-Za-z]"
-_PROGRAMS = (
-    "torchtitan-diloco|torchrun|bash|cd|nohup|systemctl|loginctl|kill|ssh|scp|rsync|sbatch|srun|pip|python3?"
-)
-_WORD = re.compile(
-    rf"""(?P<gap>\ *)(?P<word>
-        (?:^|(?<=[: ]\ ))(?:(?:{_PROGRAMS})\ (?!\ )|(?:export\ )?[A-Z_]+=).*  # a command, to the end of its line
-      | (?:
-            `[^`]*` | "[^"]*" | (?<!\w)'[^']*'  # quoted text
-          | \ =\                                # key = value
-          | /[\w.-]+(?:\ [\w.-]+)(?=/)          # a folder with a space in its name
-          | [^ ]
-        )+
-    )""",
-    re.VERBOSE,
-)
-_VERBATIM = re.compile(r" *(--\w+\.|[\w.\[\]]+ += |[{\"#/]|\*/\d)")
-"""The start of a line of overrides, TOML, JSON, a crontab or a script, or of a line that begins with a path."""
-
-
 def wrap(text: str, width: int) -> str:
-    """Break the lines of ``text`` that exceed ``width`` columns, and indent their continuations."""
+    """Break the lines of ``text`` that exceed ``width`` columns between words, and indent their continuations.
+
+    Commands, paths and TOML are never broken: the terminal folds a long one, and it is still copied as one line.
+    """
     return "\n".join(_wrap_line(line, width) for line in text.split("\n"))
 
 
@@ -161,7 +154,9 @@ class WrappingStream:
             return self._stream.write(text)
         # rich lays out its tables for COLUMNS, and for 80 if the terminal reports no width.
         columns = os.environ.get("COLUMNS", "")
-        self._stream.write(wrap(text, (int(columns) if columns.isdecimal() else width) or 80))
+        if columns.isdecimal():
+            width = int(columns)
+        self._stream.write(wrap(text, width or 80))
         return len(text)
 
     def __getattr__(self, name: str) -> Any:
@@ -170,7 +165,10 @@ class WrappingStream:
 
 @contextmanager
 def wrapped_output(*, stdout: bool) -> Iterator[None]:
-    """Wrap stderr and, if asked, stdout within this context, as far as they are terminals."""
+    """Wrap stderr and, if asked, stdout within this context, as far as they are terminals.
+
+    Pipes and files get each line whole, because scripts read them.
+    """
     with ExitStack() as stack:
         if stdout and sys.stdout is not None and sys.stdout.isatty():
             stack.enter_context(redirect_stdout(WrappingStream(sys.stdout)))

@@ -1,4 +1,4 @@
-"""Decide which of a run's amendments a branch inherits.
+"""Derive a branch's settings from its branch point: the amendments that it inherits, and a cooldown's schedule.
 
 A branch continues the run as it was amended. A setting to which the branch's file gives another value than the run's file
 did is the user's choice for the branch, so its amendment is not inherited.
@@ -21,9 +21,10 @@ from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.outer.history.amendments import LR_SCALE, SYNC_EVERY, WEIGHTS
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, former_names
 
-# JOINED branches
-
 SWITCH = "checkpoint.initial_load_amendments"
+
+MIN_COOLDOWN_STEPS = 10
+"""Steps of the schedule that a cooldown must span."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +76,7 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
     return found
 
 
-def _inherit_value(found: Inheritance, key: str, first: Any, last: Any, config: SemiSyncConfig) -> None:
+def _inherit_value(found: Inheritance, key: str, first: object, last: object, config: SemiSyncConfig) -> None:
     configured = reduce(getattr, key.split(".")[1:], config)
     if configured == last:
         return
@@ -186,15 +187,11 @@ def _former_names(
     return former_names({name: stored.get(name, {}) for name in amended}, own)
 
 
-# JOINED cooldown
-# Turn ``training.cooldown_tokens`` into a token budget and a learning-rate decay that starts at the branch point.
-
-FEWEST_STEPS = 10
-"""Steps of the schedule that a cooldown must span."""
-
-
 def with_cooldown(config: RunConfig) -> RunConfig:
-    """Copy an island's configuration, and set a cooldown's ``training.tokens`` and decay ratio. Raises UserError."""
+    """Return a copy of an island's configuration in which ``training.cooldown_tokens`` has taken effect.
+
+    It becomes a token budget, and a learning-rate decay that starts at the branch point. Raises UserError.
+    """
     config = deepcopy(config)
     training = config.training
     if not (length := training.cooldown_tokens):
@@ -202,10 +199,10 @@ def with_cooldown(config: RunConfig) -> RunConfig:
     merged = _merged_before(config)
     budget = merged + length
     start = training.steps * merged // budget
-    if training.steps - start < FEWEST_STEPS:
+    if training.steps - start < MIN_COOLDOWN_STEPS:
         raise UserError(
             f"training.steps: the cooldown would span {training.steps - start} of the schedule's {training.steps} "
-            f"steps; raise training.steps to at least {-(-FEWEST_STEPS * budget // length)}"
+            f"steps; raise training.steps to at least {-(-MIN_COOLDOWN_STEPS * budget // length)}"
         )
     if config.lr_scheduler.warmup_steps > start:
         raise UserError(
@@ -219,17 +216,14 @@ def with_cooldown(config: RunConfig) -> RunConfig:
 
 def _merged_before(config: RunConfig) -> int:
     """Return the tokens at the branch point. The island's checkpoints record them, since the origin may be pruned."""
-    from torchtitan_diloco.store.branch_point import SETTING, BranchPoint  # slow: imports torch
-
     if (record := resumed_record(config)) is not None:
         saved = record.settings.get("training", {})
         if not saved.get("cooldown_tokens"):
             raise UserError(
                 f"{COOLDOWN}: this run did not start as a cooldown; give the branch another job.name"
             )
-        if (config.training.cooldown_tokens or 0) < saved[
-            "cooldown_tokens"
-        ]:  # a file can only raise a budget
+        # A file can only raise a budget.
+        if (config.training.cooldown_tokens or 0) < saved["cooldown_tokens"]:
             raise UserError(
                 f"{COOLDOWN}: a running cooldown cannot be shortened; set it to at least {saved['cooldown_tokens']}, "
                 "or start another branch"

@@ -21,34 +21,7 @@ from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
 from torchtitan_diloco.util.network import is_loopback, port_of
 from torchtitan_diloco.util.versions import V04
 
-# JOINED own_loader
-# Choose how the islands divide the data of a loader that job.base brings.
-
 SETTING = "data.loader_ranks"
-
-
-def needs_parts(config: RunConfig) -> bool:
-    """Return whether the islands would read the same data from the loader of job.base, unless it is told their parts."""
-    is_shared = config.data.shared and config.semi_sync.num_islands > 1 and not config.data.sources
-    if not (is_shared and is_user_base(config.job.base)) or unknown_base(config):
-        return False
-    from torchtitan_diloco.titan.generate_catalog import has_unsplit_loader  # slow: imports torch
-
-    return has_unsplit_loader(config)
-
-
-def written_ranks(config: RunConfig) -> int:
-    """Return the data-parallel ranks of the largest island whose size the file gives, or 0 if it gives none."""
-    of_every_island = (config.slurm.nodes or 1) * (config.slurm.ranks or 0)
-    ranks = max((table.nodes * (table.ranks or 0) for table in config.islands), default=of_every_island)
-    degrees = config.parallelism
-    copies = degrees.tensor_parallel_degree * degrees.pipeline_parallel_degree
-    copies *= degrees.context_parallel_degree
-    return math.ceil(ranks / copies)
-
-
-# JOINED defaults
-
 SOURCES = "data.sources"
 BEGAN_UNWEIGHTED = f"{SOURCES}.began_unweighted"
 """Stored with a run's defaults: whether it has had several sources, and no weights for them."""
@@ -60,9 +33,10 @@ def _is_within(key: str, paths: Collection[str]) -> bool:
     return any(key == path or key.startswith(f"{path}.") for path in paths)
 
 
-_KEPT, _GUARD = declared(Kept), declared(PerIsland)
+_KEPT = declared(Kept)
+_PER_ISLAND = declared(PerIsland)
 KEPT_KEYS = tuple(
-    key for key in keys() if _is_within(key, _KEPT) and not _is_within(key, _GUARD) and key != SOURCES
+    key for key in keys() if _is_within(key, _KEPT) and not _is_within(key, _PER_ISLAND) and key != SOURCES
 )
 """The keys that decide a run's mathematics or its data, or that delete files."""
 KEPT_IN_SOURCES = tuple(declared(Kept, DataSource))
@@ -96,6 +70,26 @@ def bind_for(urls: Sequence[str]) -> str:
     if all(map(is_loopback, hosts)):
         return f"127.0.0.1:{port}"
     return f"[::]:{port}" if any(":" in host for host in hosts) else f"0.0.0.0:{port}"
+
+
+def needs_parts(config: RunConfig) -> bool:
+    """Return whether the islands would read the same data from the loader of job.base, unless it is told their parts."""
+    is_shared = config.data.shared and config.semi_sync.num_islands > 1 and not config.data.sources
+    if not (is_shared and is_user_base(config.job.base)) or unknown_base(config):
+        return False
+    from torchtitan_diloco.titan.generate_catalog import has_unsplit_loader  # slow: imports torch
+
+    return has_unsplit_loader(config)
+
+
+def _written_ranks(config: RunConfig) -> int:
+    """Return the data-parallel ranks of the largest island whose size the file gives, or 0 if it gives none."""
+    of_every_island = (config.slurm.nodes or 1) * (config.slurm.ranks or 0)
+    ranks = max((table.nodes * (table.ranks or 0) for table in config.islands), default=of_every_island)
+    degrees = config.parallelism
+    copies = degrees.tensor_parallel_degree * degrees.pipeline_parallel_degree
+    copies *= degrees.context_parallel_degree
+    return math.ceil(ranks / copies)
 
 
 def _merges(config: RunConfig) -> bool:
@@ -187,7 +181,7 @@ TABLE = (
         needs_parts,
         {
             "data.loader_ranks": Derived(
-                "the data-parallel ranks of the largest island in the file", written_ranks
+                "the data-parallel ranks of the largest island in the file", _written_ranks
             )
         },
     ),

@@ -178,8 +178,6 @@ class _Loader:
         config.islands = [deepcopy(island.table) for island in self.islands]
         return config
 
-    # ---- the file
-
     def weights_at(self, run: RunConfig) -> tuple[int, ...]:
         """Return the islands that load pretrained weights. Without [[islands]] tables, either all do or none."""
 
@@ -244,8 +242,6 @@ class _Loader:
     def note(self, message: str, remedy: str) -> None:
         self.notes.append(Finding(message, remedy, severity="note"))
 
-    # ---- the command line
-
     def read_command_line(self, argv: Sequence[str]) -> None:
         reader = Reader(self.problems, self.command, {}, otherwise=COMMAND_LINE)
         for override in parse_overrides(argv):
@@ -274,8 +270,6 @@ class _Loader:
                 # Parsed values are checked again, and the check expects "none" instead of None.
                 reader.value(override.key, path, "none" if value is None else value)
         self.notes += reader.notes
-
-    # ---- islands and base
 
     def settle_islands(self) -> None:
         """Pick the island; give the run its number of islands; let the command line win over the tables."""
@@ -459,8 +453,6 @@ class _Loader:
             supplied = {key: where for key, where in island.layer.where.items() if where in DEFAULTS}
             self.written.where |= {f"{KEY}[{i}].{key}": where for key, where in supplied.items()}
         return kept
-
-    # ---- rules
 
     def check_rules(self) -> None:
         """Validate each island's configuration, naming the islands if an error affects only some."""

@@ -1,4 +1,4 @@
-"""The result of loading a configuration."""
+"""The result of loading a configuration, and its form as TOML for the run folder and for messages."""
 
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
@@ -19,7 +19,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.registry import is_option
 from torchtitan_diloco.outer.spec import Identity, RunDefaults
 
-# JOINED resolved
+ABSENT = "none"
+"""Stands for an absent value where leaving the key out would mean something else."""
 
 
 def base_origin(config: RunConfig) -> str:
@@ -90,15 +91,8 @@ class Resolved:
         return self
 
 
-# JOINED dump
-# Writes a resolved configuration as TOML, for the run folder.
-
-ABSENT = "none"
-"""Stands for an absent value where leaving the key out would mean something else."""
-
-
 def to_toml(config: RunConfig) -> str:
-    """The configuration as TOML: every key. Loading it gives an equal configuration.
+    """Return the configuration as TOML, with every key. Loading it gives an equal configuration.
 
     Absent keys are written as "none", since a key left out would come from job.base or a default. With [[islands]],
     island.id is left out: the command line selects the island.
@@ -116,7 +110,9 @@ def to_toml(config: RunConfig) -> str:
 
 def drop_unwritable(document: dict[str, Any], config: RunConfig) -> None:
     """Remove the values that only the user's job.base can give, such as its optimizer's name. It gives them again."""
-    for key, kind in keys().items() if is_user_base(config.job.base) else ():
+    if not is_user_base(config.job.base):
+        return
+    for key, kind in keys().items():
         *parents, leaf = key.split(".")
         table = reduce(lambda node, name: node.get(name, {}), parents, document)
         value = get(config, key)
@@ -160,8 +156,8 @@ def _island(table: IslandTable) -> dict[str, Any]:
     return document
 
 
-def shown(value: Any) -> str:
-    """A value as TOML would write it; "(absent)" for what has no value."""
+def shown(value: object) -> str:
+    """Return a value as TOML would write it, or "(absent)" for None."""
     if value is None:
         return "(absent)"
     if isinstance(value, bool):
@@ -177,5 +173,5 @@ def shown(value: Any) -> str:
 
 
 def describe_changes(names: Iterable[str], trained: Identity, now: Identity) -> str:
-    """Say how the named values of a model's identity have changed."""
+    """Describe how the named values of a model's identity have changed."""
     return "; ".join(f"{name} was {shown(trained[name])} and is {shown(now[name])}" for name in names)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -19,12 +19,11 @@ from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name, island_of
 from torchtitan_diloco.store.hub_state import stored_terms
 from torchtitan_diloco.store.migrations.settings import defaults_of, resolved_choices
-
-if TYPE_CHECKING:
-    from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.store.model_record import ModelRecord
 
 _OF_WEIGHTS = ("model.flavor_version", "data.held_out_from", "data.sources.bos")
 """The defaults that say what the weights were trained as. A run that loads only weights inherits these."""
@@ -40,7 +39,7 @@ _UNREADABLE = (OSError, ValueError, KeyError, TypeError, AttributeError, UserErr
 Values = dict[str, Any]
 
 
-def trained_config(record: "ModelRecord", folder: Path, given: RunConfig | None = None) -> RunConfig:
+def trained_config(record: ModelRecord, folder: Path, given: RunConfig | None = None) -> RunConfig:
     """Return the configuration of the recorded model in ``folder``. The data and its validation may be ``given``."""
     if not record.settings:
         return given or RunConfig()
@@ -56,7 +55,7 @@ def trained_config(record: "ModelRecord", folder: Path, given: RunConfig | None 
     return config
 
 
-def resumed_record(config: RunConfig) -> "ModelRecord | None":
+def resumed_record(config: RunConfig) -> ModelRecord | None:
     """Return the record of the island's newest checkpoint, without the tokenizer. None means that it has no checkpoint.
 
     The record of a checkpoint of an earlier release is empty.
@@ -65,11 +64,8 @@ def resumed_record(config: RunConfig) -> "ModelRecord | None":
     return found[1] if found else None
 
 
-def resumed_checkpoint(config: RunConfig) -> "tuple[Path, ModelRecord] | None":
+def resumed_checkpoint(config: RunConfig) -> tuple[Path, ModelRecord] | None:
     """Like `resumed_record`, with the checkpoint's folder."""
-    from torchtitan_diloco.store.commit_marker import complete_checkpoints
-    from torchtitan_diloco.store.model_record import ModelRecord
-
     if not config.checkpoint.enable:
         return None
     for path, marker in complete_checkpoints(island_folder(config) / config.checkpoint.folder):
@@ -99,8 +95,6 @@ def inherited_defaults(islands: Sequence[RunConfig]) -> RunDefaults | None:
 
 def at_site(config: RunConfig, folder: Path) -> Values:
     """Return the defaults in the newest checkpoint of an island's ``folder``, or else in those of the islands beside it."""
-    from torchtitan_diloco.store.commit_marker import complete_checkpoints
-
     for island in _island_folders(folder):
         with suppress(*_UNREADABLE):
             for checkpoint, _ in complete_checkpoints(island / config.checkpoint.folder):
@@ -118,8 +112,6 @@ def _island_folders(own: Path) -> Iterator[Path]:
 
 def _in_folder(config: RunConfig, folder: Path) -> Values:
     """Return the defaults in a checkpoint or a milestone; none if it comes from no run, as a Hugging Face model."""
-    from torchtitan_diloco.store.model_record import ModelRecord
-
     with suppress(*_UNREADABLE):
         record = ModelRecord.read(folder, {}, "checkpoint.folder", tokenizer=False)
         has_outer = StepPaths(folder).description.exists()
@@ -134,10 +126,10 @@ def _in_folder(config: RunConfig, folder: Path) -> Values:
 def _at_hub(config: RunConfig) -> Values:
     if not config.transport.traits.uses_hub:
         return {}
-    terms = stored_terms(hub_folder(config))
+    spec = stored_terms(hub_folder(config))
     # A folder that the file names may hold another run's state.
-    is_own = not config.hub.dir or terms.get("run_id") in (config.job.name, _launched_id(config))
-    return dict(terms.get("defaults", {})) if is_own else {}
+    is_own = not config.hub.dir or spec.get("run_id") in (config.job.name, _launched_id(config))
+    return dict(spec.get("defaults", {})) if is_own else {}
 
 
 def _launched_id(config: RunConfig) -> str | None:

@@ -1,4 +1,8 @@
-"""Locate and hash a configuration's tokenizer, including bundled ones."""
+"""Locate and hash a configuration's tokenizer, including bundled ones, and name corpora after that hash.
+
+A corpus's name covers the settings that it is prepared with. A changed setting then leads to a new corpus, and earlier
+runs keep theirs.
+"""
 
 import hashlib
 import json
@@ -13,8 +17,6 @@ from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.errors import Absent, UserError, os_reason
 
-# JOINED tokenizer
-
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "merges.txt")
 """What TorchTitan's tokenizer reads, in its order of preference; vocab and merges belong together."""
 VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt")
@@ -24,6 +26,10 @@ TRAINING_COPY = "training_tokenizer"
 """Subfolder of an export that holds the tokenizer as it was in training, so that the run's corpora still fit."""
 EXPORTED_HASH = "exported.sha256"
 """File in that subfolder. The copy stands for the exported tokenizer only while that has this hash."""
+
+_AUTO_ENDING = re.compile(r"\.auto-[0-9a-f]{8}$")
+WITHOUT_BOS = "bos-left-out-by-default"
+"""An empty file in a corpus for which ``bos = "auto"`` has left out the BOS token."""
 
 
 def tokenizer_folder(hf_assets_path: str) -> Path:
@@ -107,16 +113,6 @@ def read_config(file: Path, setting: str) -> dict[str, Any]:
     return config
 
 
-# JOINED corpus_names
-# Name a corpus after the settings that it is prepared with.
-#
-# A changed setting then leads to a new corpus, and earlier runs keep theirs.
-
-AUTO_ENDING = re.compile(r"\.auto-[0-9a-f]{8}$")
-WITHOUT_BOS = "bos-left-out-by-default"
-"""An empty file in a corpus for which ``bos = "auto"`` has left out the BOS token."""
-
-
 def auto_ending(source: DataSource, tokenizer: str | Path, seq_len: int) -> str:
     """Return the ending of a source's path, which is equal at all sites. Raises UserError without the tokenizer."""
     bos = "tokenizer" if source.bos == "auto" else source.bos  # both prepare the same corpus
@@ -137,16 +133,16 @@ def rename_corpora(config: RunConfig, written: dict[str, str]) -> None:
             # A subclass of str marks a path that cannot be expanded here, and must stay as it is.
             if not source.prepare_from or type(source.path) is not str:
                 continue
-            is_named = AUTO_ENDING.search(source.path)
+            is_named = _AUTO_ENDING.search(source.path)
             if not is_named and source.bos == "always" and os.path.exists(Path(source.path, WITHOUT_BOS)):
                 # A new site has prepared that corpus before it had the run's defaults. Other runs may be reading it.
                 sources[i] = replace(source, path=f"{source.path.rstrip('/')}.with-bos")
             elif is_named:
                 with suppress(UserError, OSError):  # a machine without the tokenizer reads no corpus
                     ending = auto_ending(source, tokenizer, config.training.seq_len)
-                    sources[i] = replace(source, path=AUTO_ENDING.sub(ending, source.path))
+                    sources[i] = replace(source, path=_AUTO_ENDING.sub(ending, source.path))
                     if source.path in written:
-                        written[sources[i].path] = AUTO_ENDING.sub(ending, written[source.path])
+                        written[sources[i].path] = _AUTO_ENDING.sub(ending, written[source.path])
             if source.format == "auto" and _has_whole_code(sources[i].path):
                 # Likewise for a run that cuts its code at blank lines.
                 sources[i] = replace(source, path=f"{sources[i].path.rstrip('/')}.cut")
@@ -156,10 +152,7 @@ def _has_whole_code(path: str) -> bool:
     """Read the one field of a corpus's manifest that its name depends on. `data.manifest` checks the others."""
     try:
         manifest = json.loads(Path(path, "manifest.json").read_bytes())
-    except (
-        OSError,
-        ValueError,
-        RecursionError,
-    ):  # the corpus is yet to be prepared, or opening it reports the damage
+    except (OSError, ValueError, RecursionError):
+        # The corpus is yet to be prepared, or opening it reports the damage.
         return False
     return isinstance(manifest, dict) and manifest.get("input_format") == "whole-code"

@@ -1,4 +1,4 @@
-"""Make an island's jobs in the queue match its script."""
+"""Make an island's jobs in the queue match its script, after asking Slurm whether such jobs can ever start."""
 
 import re
 import shlex
@@ -35,11 +35,19 @@ from torchtitan_diloco.slurm.queued_scripts import (
 )
 from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths
 
-# JOINED trial
-# Ask Slurm whether a job can ever start.
-#
-# With the default ``EnforcePartLimits=NO``, sbatch accepts a job beyond its partition's limits, also with ``--test-only``,
-# and leaves it pending for ever. A QOS may lift those limits, so only the reason of a queued job tells.
+POLL_S = 5
+MOST_POLLS = 360
+"""Half an hour, which is more than the save of a large model takes."""
+COMPLETING_POLLS = 12
+"""A minute. A job on a dead node may be completing for hours."""
+SUBMIT_LIMIT = re.compile(r"(Max|Grp)SubmitJob")
+"""Slurm's reasons to refuse a job because too many are queued."""
+LENGTH = frozenset({"training.steps", "training.tokens", "training.cooldown_tokens", COMMAND_LINE})
+"""The changes that may let the run go on after a running job has finished it."""
+CHECKED_IN_PLACE = frozenset({"--time", "--exclude"})
+"""The options that may change without a trial job, because `scontrol update` refuses a walltime beyond the limit."""
+SOON = "StartTime=now+3minutes"
+"""A node refuses a requeued job for as long as its earlier credential lives, which is two minutes by default."""
 
 NEVER = re.compile(
     r"Partition(Config|TimeLimit|NodeLimit)|BadConstraints|Invalid(Account|QOS)|(Account|QOS)NotAllowed"
@@ -57,95 +65,6 @@ MOST_TRIAL_POLLS = 15
 """A new job has no reason until the scheduler has considered it, which usually takes three seconds."""
 _HIDES_THE_REASON = ("--dependency", "-d", "--hold", "-H", "--begin", "-b")
 _OF_THE_CHAIN = ("--job-name", "-J", "--output", "-o", "--error", "-e", "--mail-type")
-
-
-def remedy(why: str) -> str:
-    """Name the settings to correct for one of the reasons in `NEVER`."""
-    if why in (INVALID_ACCOUNT, "AccountNotAllowed"):
-        return "correct slurm.account, whose values `sacctmgr show associations user=$USER` lists"
-    return (
-        "correct slurm.time, slurm.nodes, slurm.partition or slurm.qos, whose limits `scontrol show partition` and "
-        "`sacctmgr show qos` list"
-    )
-
-
-def lasting_reason(job: client.Queued, script: str) -> str:
-    """Return the reason of a job that was just submitted with ``script``, unless it is a passing one."""
-    if job.why != INVALID_ACCOUNT:
-        return job.why
-    with suppress(UserError):  # the job is queued, and the queue may now be full
-        return reason_to_wait(script)
-    return ""
-
-
-def reason_to_wait(script: str) -> str:
-    """Queue an empty job with the script's options, cancel it, and return the reason that Slurm gave it.
-
-    Raises UserError, or `client.Refused` if Slurm does not accept the job.
-    """
-    lines = [
-        "#!/bin/bash",
-        "#SBATCH --job-name=diloco-trial",
-        "#SBATCH --output=/dev/null",
-        "#SBATCH --error=/dev/null",
-    ]
-    for name, values in options(script).items():
-        if name not in (*_HIDES_THE_REASON, *_OF_THE_CHAIN):
-            lines += [f"#SBATCH {name}{value}" for value in values]
-    trial = "\n".join([*lines, "", "exit 0", ""])
-    # A job with several partitions shows the reason of any of them, and needs only one that takes it.
-    *others, last = options(script).get("--partition", [""])[-1].removeprefix("=").split(",")
-    if not others:
-        return _reason(trial)
-    for partition in others:
-        with suppress(client.Refused):
-            if not NEVER.fullmatch(why := _reason(trial, f"--partition={partition}")):
-                return why
-    return _reason(trial, f"--partition={last}")
-
-
-def _reason(trial: str, *more_options: str) -> str:
-    number = client.submit(trial, *more_options)
-    job = client.Queued(number, "", "PENDING", "", "None", "N/A", client.cluster_of(trial))
-    try:
-        job = client.await_visible(number, job.cluster)
-        why = job.why if job.state == "PENDING" else ""
-        if why == "None":
-            why = _outlast(job, why, MOST_TRIAL_POLLS)
-        if why != INVALID_ACCOUNT:
-            return why
-        return "" if client.lacks_accounts(job.cluster) else _outlast(job, why, ACCOUNT_POLLS)
-    finally:
-        client.cancel([job])
-
-
-def _outlast(job: client.Queued, why: str, polls: int) -> str:
-    """Wait for a pending job to get another reason than ``why``, and return its last one; "" if it has started."""
-    for _ in range(polls):
-        time.sleep(TRIAL_POLL_S)
-        later = client.find(job.number, job.cluster)
-        if later is None or later.state != "PENDING":
-            return ""
-        if later.why != why:
-            return later.why
-    return why
-
-
-# JOINED chain
-
-POLL_S = 5
-MOST_POLLS = 360
-"""Half an hour, which is more than the save of a large model takes."""
-COMPLETING_POLLS = 12
-"""A minute. A job on a dead node may be completing for hours."""
-SUBMIT_LIMIT = re.compile(r"(Max|Grp)SubmitJob")
-"""Slurm's reasons to refuse a job because too many are queued."""
-LENGTH = frozenset({"training.steps", "training.tokens", "training.cooldown_tokens", COMMAND_LINE})
-"""The changes that may let the run go on after a running job has finished it."""
-CHECKED_IN_PLACE = frozenset({"--time", "--exclude"})
-"""The options that may change without a trial job, because `scontrol update` refuses a walltime beyond the limit."""
-SOON = "StartTime=now+3minutes"
-"""A node refuses a requeued job for as long as its earlier credential lives, which is two minutes by default."""
 
 
 class Chain:
@@ -229,7 +148,7 @@ class Chain:
         """Give every pending job the script, and fill the chain up to ``length`` jobs, or ``extend`` it by so many."""
         jobs = [job for job in self.jobs() if job.state != "COMPLETING"]
         wanted = len(jobs) + length if extend else max(len(jobs), length)
-        doubt = self._try_new_options(jobs)
+        uncertainty = self._try_new_options(jobs)
         jobs = [job for job in self.jobs() if job.state != "COMPLETING"]
         if IslandPaths(self.folder).rejected_job.exists():
             self._end_delays(jobs)
@@ -238,8 +157,8 @@ class Chain:
             stale += [IslandPaths.starts, IslandPaths.python_failures]
         self._prepare_folder(jobs, stale)
         outdated = self._update(jobs)
-        if outdated and doubt:
-            raise self._unknown_outcome(doubt)
+        if outdated and uncertainty:
+            raise self._unknown_outcome(uncertainty)
         missing = max(0, wanted - len(jobs))
         if outdated or missing:
             self._submit(len(outdated) + missing, outdated, is_needed=extend or bool(outdated) or not jobs)
@@ -258,10 +177,10 @@ class Chain:
         pending = [job for job in jobs if job.state == "PENDING"]
         scripts = filter(None, (next_script(self._logs, job) for job in pending))
         changed = {name for old in scripts for name in changed_keys(options(old), options(self._script))}
-        doubt = self._try_out(pending[-1], is_alone=len(jobs) == 1) if changed else ""
-        if doubt and not changed <= CHECKED_IN_PLACE:
-            raise self._unknown_outcome(doubt)
-        return doubt
+        uncertainty = self._try_out(pending[-1], is_alone=len(jobs) == 1) if changed else ""
+        if uncertainty and not changed <= CHECKED_IN_PLACE:
+            raise self._unknown_outcome(uncertainty)
+        return uncertainty
 
     def _try_out(self, last: Queued, *, is_alone: bool) -> str:
         """Call `_require_startable`, in the place of the ``last`` job if the queue is full."""
@@ -272,11 +191,11 @@ class Chain:
                 raise
             if is_alone or not (old := next_script(self._logs, last)):
                 return str(refused)
-        with self._room_of(last):  # it waits for another job, so it has no place to lose
-            doubt = self._require_startable()
-        if doubt:
+        with self._queue_place_of(last):  # it waits for another job, so it has no place to lose
+            uncertainty = self._require_startable()
+        if uncertainty:
             self._submit_again(last, old)
-        return doubt
+        return uncertainty
 
     def _require_startable(self) -> str:
         why = reason_to_wait(self._script)
@@ -284,17 +203,17 @@ class Chain:
             raise UserError(f"{self._never_starts(why)}. The queued jobs keep their settings")
         return why if why in UNDECIDED else ""
 
-    def _unknown_outcome(self, doubt: str) -> UserError:
+    def _unknown_outcome(self, uncertainty: str) -> UserError:
         return UserError(
-            f"Slurm cannot tell now whether jobs with the new options would ever start ({doubt}), so {self.title} "
+            f"Slurm cannot tell now whether jobs with the new options would ever start ({uncertainty}), so {self.title} "
             "keeps its jobs; submit again later, or run `slurm drain` first"
         )
 
     def _never_starts(self, why: str) -> str:
-        return f"Slurm accepts the jobs of {self.title}, but will never start them ({why}); {remedy(why)}"
+        return f"Slurm accepts the jobs of {self.title}, but will never start them ({why}); {_remedy(why)}"
 
     @contextmanager
-    def _room_of(self, job: Queued) -> Iterator[None]:
+    def _queue_place_of(self, job: Queued) -> Iterator[None]:
         """Cancel a pending job to make room in a full queue, and submit it again if the context fails."""
         old = next_script(self._logs, job)
         client.cancel_pending([job])
@@ -367,7 +286,10 @@ class Chain:
                 self._update_running(job, old)
             elif old != self._script:
                 changed += changes(old, self._script)
-                (updated if self._hand_over(job, old) else outdated).append(job)
+                if self._pass_script(job, old):
+                    updated.append(job)
+                else:
+                    outdated.append(job)
         if changed:
             self._say(f"{self.title}: the pending jobs differed in {', '.join(dict.fromkeys(changed))}")
         if updated:
@@ -383,8 +305,8 @@ class Chain:
             )
 
     def _update_running(self, job: Queued, old: str) -> None:
-        """Say what a running job still uses. It gets the script too, because it may requeue itself."""
-        follows = old == self._script or self._hand_over(job, old)
+        """Report the settings that a running job still uses. It gets the script too, because it may requeue itself."""
+        follows = old == self._script or self._pass_script(job, old)
         kept = changes(latest_script(self._logs, job), self._script)
         if LENGTH.intersection(kept):
             try:
@@ -393,13 +315,13 @@ class Chain:
                 raise unwritable(self._logs, error) from None
         if kept:
             requeues = self._job.wanted.requeue or "--time-min" in options(old)
-            also = ", also when it requeues itself" * (requeues and not follows)
+            also = ", also when it requeues itself" if requeues and not follows else ""
             self._warn(
                 f"job {job.number} is running, and still differs in {', '.join(kept)}{also}; to change that now, run "
                 "`slurm drain` and submit again"
             )
 
-    def _hand_over(self, job: Queued, old: str) -> bool:
+    def _pass_script(self, job: Queued, old: str) -> bool:
         """Leave the script for a job's next start, and return whether the job can take it."""
         if not (can_take(old, self._script) or self._update_options(job, old)):
             return False
@@ -443,7 +365,7 @@ class Chain:
         except client.Refused as refused:
             if not (outdated and SUBMIT_LIMIT.search(str(refused))):
                 raise
-            with self._room_of(outdated[-1]):
+            with self._queue_place_of(outdated[-1]):
                 first = client.submit_visible(self._script, *after)
             outdated = outdated[:-1]
         if first.name != self._job.name:
@@ -452,7 +374,8 @@ class Chain:
                 "`cancel` and the next `submit` will not find it; remove --job-name from slurm.directives"
             )
         self._cancel(outdated)
-        if NEVER.fullmatch(why := lasting_reason(first, self._script)):
+        why = _lasting_reason(first, self._script)
+        if NEVER.fullmatch(why):
             self._warn(self._never_starts(why))
         return first.number
 
@@ -470,6 +393,83 @@ class Chain:
                 f"{_named(started)} started meanwhile, with the old settings; to change that now, run `slurm drain` "
                 "and submit again"
             )
+
+
+def _remedy(why: str) -> str:
+    """Name the settings to correct for one of the reasons in `NEVER`."""
+    if why in (INVALID_ACCOUNT, "AccountNotAllowed"):
+        return "correct slurm.account, whose values `sacctmgr show associations user=$USER` lists"
+    return (
+        "correct slurm.time, slurm.nodes, slurm.partition or slurm.qos, whose limits `scontrol show partition` and "
+        "`sacctmgr show qos` list"
+    )
+
+
+def _lasting_reason(job: Queued, script: str) -> str:
+    """Return the reason of a job that was just submitted with ``script``, unless it is a passing one."""
+    if job.why != INVALID_ACCOUNT:
+        return job.why
+    with suppress(UserError):  # the job is queued, and the queue may now be full
+        return reason_to_wait(script)
+    return ""
+
+
+def reason_to_wait(script: str) -> str:
+    """Queue an empty job with the script's options, cancel it, and return the reason that Slurm gave it.
+
+    With the default ``EnforcePartLimits=NO``, sbatch accepts a job beyond its partition's limits, also with
+    ``--test-only``, and leaves it pending for ever. A QOS may lift those limits, so only a queued job's reason tells.
+
+    Raises UserError, or `client.Refused` if Slurm does not accept the job.
+    """
+    lines = [
+        "#!/bin/bash",
+        "#SBATCH --job-name=diloco-trial",
+        "#SBATCH --output=/dev/null",
+        "#SBATCH --error=/dev/null",
+    ]
+    for name, values in options(script).items():
+        if name not in (*_HIDES_THE_REASON, *_OF_THE_CHAIN):
+            lines += [f"#SBATCH {name}{value}" for value in values]
+    trial = "\n".join([*lines, "", "exit 0", ""])
+    # A job with several partitions shows the reason of any of them, and needs only one that takes it.
+    partitions = options(script).get("--partition", [""])[-1]
+    *others, last = partitions.removeprefix("=").split(",")
+    if not others:
+        return _run_trial(trial)
+    for partition in others:
+        with suppress(client.Refused):  # a later partition may take the job
+            why = _run_trial(trial, f"--partition={partition}")
+            if not NEVER.fullmatch(why):
+                return why
+    return _run_trial(trial, f"--partition={last}")
+
+
+def _run_trial(trial: str, *more_options: str) -> str:
+    number = client.submit(trial, *more_options)
+    job = Queued(number, "", "PENDING", "", "None", "N/A", client.cluster_of(trial))
+    try:
+        job = client.await_visible(number, job.cluster)
+        why = job.why if job.state == "PENDING" else ""
+        if why == "None":
+            why = _outlast(job, why, MOST_TRIAL_POLLS)
+        if why != INVALID_ACCOUNT:
+            return why
+        return "" if client.lacks_accounts(job.cluster) else _outlast(job, why, ACCOUNT_POLLS)
+    finally:
+        client.cancel([job])
+
+
+def _outlast(job: Queued, why: str, polls: int) -> str:
+    """Wait for a pending job to get another reason than ``why``, and return its last one; "" if it has started."""
+    for _ in range(polls):
+        time.sleep(TRIAL_POLL_S)
+        later = client.find(job.number, job.cluster)
+        if later is None or later.state != "PENDING":
+            return ""
+        if later.why != why:
+            return later.why
+    return why
 
 
 def _numbers(jobs: Sequence[Queued]) -> str:

@@ -1,4 +1,8 @@
-"""Find options with which the site starts the job that publishes the final model, while the user can still correct them."""
+"""Choose the sbatch options of the small job that runs the remaining ``milestones.command`` at a run's end.
+
+`slurm submit` finds options that the site accepts, while the user can still correct them. It stores them in the island's
+logs for the last training job.
+"""
 
 import math
 import os
@@ -12,22 +16,21 @@ import msgspec
 
 from torchtitan_diloco.errors import Finding, UserError, unwritable
 from torchtitan_diloco.slurm import chain, client
-from torchtitan_diloco.slurm.chain import SUBMIT_LIMIT
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import directives
 from torchtitan_diloco.store.folder import LogPaths
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.util.units import seconds
 
-# JOINED publish_options
-# The sbatch options of the small job that runs the remaining ``milestones.command`` at a run's end.
-#
-# `slurm submit` finds options that the site accepts, and stores them in the island's logs for the last training job.
-
 PLACE = ("--partition", "-p", "--qos", "-q", "--constraint", "-C")
 """The beginnings of the options that say where a job runs."""
 START_S = 300
 """Time for the job's start."""
+
+_INHERITED = ("--account", "-A", "--cluster", "-M")
+"""The small job has these because a training job submits it."""
+_OF_A_NODE = ("--gres", "--gpus-per-node", "--cpus-per-task", "--threads-per-core", "--mem", "--exclusive")
+"""A partition with GPUs may take no job without these."""
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -44,52 +47,6 @@ class Choice(msgspec.Struct, frozen=True):
     trials: list[list[str]] = []
 
 
-def stored_choice(logs: Path) -> Choice | None:
-    with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode(LogPaths(logs).publish_options.read_bytes(), type=Choice)
-    return None
-
-
-def names_place(directives: Sequence[str]) -> bool:
-    return any(directive.startswith(PLACE) for directive in directives)
-
-
-def time_option(commands: int, timeout_s: float, longest_s: float) -> str:
-    """Return the ``--time`` for some commands. Slurm may accept a job that is too long, and never start it."""
-    return f"--time={math.ceil(min(commands * timeout_s + START_S, longest_s) / 60)}"
-
-
-def publish_options(logs: Path, given: list[str]) -> list[str]:
-    """Return the job's options as words, from inside a training job. ``given`` is ``slurm.publish_directives``.
-
-    Without a stored choice, the job goes where this one runs, unless ``given`` names a place.
-    """
-    choice = stored_choice(logs)
-    if choice and choice.given == given:
-        directives = choice.directives
-    elif names_place(given):
-        directives = given
-    else:
-        place = {name: os.environ.get(f"SLURM_JOB_{name.upper()}") for name in ("partition", "qos")}
-        directives = [*(f"--{name}={value}" for name, value in place.items() if value), *given]
-    return [word for directive in directives for word in _words(directive)]
-
-
-def _words(directive: str) -> list[str]:
-    """Split a directive as sbatch splits an #SBATCH line."""
-    with suppress(ValueError):  # sbatch reports an unmatched quote
-        return shlex.split(directive)
-    return [directive]
-
-
-# JOINED publishing
-
-_INHERITED = ("--account", "-A", "--cluster", "-M")
-"""The small job has these because a training job submits it."""
-_OF_A_NODE = ("--gres", "--gpus-per-node", "--cpus-per-task", "--threads-per-core", "--mem", "--exclusive")
-"""A partition with GPUs may take no job without these."""
-
-
 def choose_publish_options(job: Job, logs: Path, warn: Callable[[str], None]) -> None:
     """Store the most modest options that can start, unless the same ones were tried before.
 
@@ -102,15 +59,15 @@ def choose_publish_options(job: Job, logs: Path, warn: Callable[[str], None]) ->
     longest = f"--time={job.time}" if job.time else _one_command(job)
     common = ["--nodes=1", "--ntasks=1", longest, *_only(_INHERITED, job)]
     trials = [[*common, *each] for each in candidates]
-    if (stored := stored_choice(logs)) and stored.trials == trials:
+    if (stored := _stored_choice(logs)) and stored.trials == trials:
         return
     _store(logs, Choice(given, candidates[0]))  # unless a trial succeeds
     refusals = []
     for candidate, options in zip(candidates, trials, strict=True):
         try:
             refusal = _refusal(options)
-        except UserError as doubt:
-            warn(f"the job that publishes the final model could not be tried ({doubt}); submit again later")
+        except UserError as error:
+            warn(f"the job that publishes the final model could not be tried ({error}); submit again later")
             return
         if not refusal:
             _store(logs, Choice(given, candidate, trials))
@@ -126,14 +83,47 @@ def choose_publish_options(job: Job, logs: Path, warn: Callable[[str], None]) ->
     warn(problem)
 
 
+def publish_options(logs: Path, given: list[str]) -> list[str]:
+    """Return the job's options as words, from inside a training job. ``given`` is ``slurm.publish_directives``.
+
+    Without a stored choice, the job goes where this one runs, unless ``given`` names a place.
+    """
+    choice = _stored_choice(logs)
+    if choice and choice.given == given:
+        directives = choice.directives
+    elif _names_place(given):
+        directives = given
+    else:
+        place = {name: os.environ.get(f"SLURM_JOB_{name.upper()}") for name in ("partition", "qos")}
+        directives = [*(f"--{name}={value}" for name, value in place.items() if value), *given]
+    return [word for directive in directives for word in _words(directive)]
+
+
+def time_option(commands: int, timeout_s: float, longest_s: float) -> str:
+    """Return the ``--time`` for some commands. Slurm may accept a job that is too long, and never start it."""
+    return f"--time={math.ceil(min(commands * timeout_s + START_S, longest_s) / 60)}"
+
+
+def _names_place(directives: Sequence[str]) -> bool:
+    return any(directive.startswith(PLACE) for directive in directives)
+
+
+def _words(directive: str) -> list[str]:
+    """Split a directive as sbatch splits an #SBATCH line."""
+    with suppress(ValueError):  # sbatch reports an unmatched quote
+        return shlex.split(directive)
+    return [directive]
+
+
 def _candidates(job: Job) -> Iterator[tuple[str, ...]]:
     """Yield the options to try, the most modest first."""
     given = job.wanted.publish_directives
     # The training job's queue may be for large jobs only.
     default = replace(job.config.slurm, partition="", qos="", directives=[])
-    places = [_only(PLACE, job), _only(PLACE, replace(job, config=replace(job.config, slurm=default)))]
+    default_job = replace(job, config=replace(job.config, slurm=default))
+    places = [_only(PLACE, job), _only(PLACE, default_job)]
     with_gpus = [[*place, *_only(_OF_A_NODE, job)] for place in places]
-    for beginning in [[], *places] if names_place(given) else [*places, *with_gpus]:
+    for beginning in [[], *places] if _names_place(given) else [*places, *with_gpus]:
         yield *beginning, *given
         yield *beginning, _one_command(job), *given
 
@@ -155,7 +145,8 @@ def _refusal(options: Sequence[str]) -> str:
         try:
             why = chain.reason_to_wait("\n".join(f"#SBATCH {option}" for option in (*memory, *options)))
         except client.Refused as refused:
-            if SUBMIT_LIMIT.search(refusal := str(refused)):
+            refusal = str(refused)
+            if chain.SUBMIT_LIMIT.search(refusal):
                 raise
             continue
         if why in chain.UNDECIDED:
@@ -169,3 +160,9 @@ def _store(logs: Path, choice: Choice) -> None:
         write_whole(LogPaths(logs).publish_options, [msgspec.json.encode(choice)])
     except OSError as error:
         raise unwritable(logs, error) from None
+
+
+def _stored_choice(logs: Path) -> Choice | None:
+    with suppress(OSError, msgspec.DecodeError):  # both callers can do without a stored choice
+        return msgspec.json.decode(LogPaths(logs).publish_options.read_bytes(), type=Choice)
+    return None

@@ -1,4 +1,7 @@
-"""Find a run's jobs in the queue, also on another cluster of the site, or submitted from another folder."""
+"""Find and stop a run's jobs in the queue, and keep each island's gap job there.
+
+The jobs may be on another cluster of the site, or have been submitted from another folder.
+"""
 
 import re
 import shlex
@@ -15,11 +18,13 @@ from torchtitan_diloco.slurm.job import GAP, Job, job_name
 from torchtitan_diloco.slurm.queued_scripts import joins_same_run, read_text, spares_successors
 from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths, RunPaths, island_name
 
-# JOINED queue
-
 _NAME = re.compile(r"(?P<run>.*)-[0-9a-f]{6}-island-(?P<island>\d+)")
 _FILE = re.compile(r"^# Island \d+ of .*?, from (.*)\. By hand:$", re.MULTILINE)
 _FOLDER = re.compile(r"^folder=(.+)", re.MULTILINE)
+
+POLL_S = 5
+MOST_POLLS = 18
+"""Reads of the queue while jobs stop. They take a minute and a half, because some sites answer squeue from a cache."""
 
 
 def jobs_near(run: Path, island: int | None, cluster: str = "") -> list[Queued]:
@@ -97,18 +102,10 @@ def other_folders(run: Path, file: Path, island: int | None, script: str = "") -
 
 def _comes_from(script: str, folder: Path, file: Path) -> bool:
     """Return whether a script that was submitted in ``folder`` was rendered from ``file``."""
-    with suppress(OSError):
+    with suppress(OSError):  # their file may be gone or unreadable
         if written := _FILE.search(script):
             return (folder / written[1]).samefile(file)
     return False
-
-
-# JOINED stopping
-# Drain or cancel an island's jobs, which may start, end or requeue themselves meanwhile.
-
-POLL_S = 5
-MOST_POLLS = 18
-"""A minute and a half, because some sites answer squeue from a cache."""
 
 
 def stop_island(
@@ -116,7 +113,8 @@ def stop_island(
 ) -> tuple[int, int]:
     """Cancel an island's pending ``jobs``, call ``stop`` with the running ones, and return the numbers of both.
 
-    The queue is read again until it shows no other job. Raises UserError if one remains.
+    Jobs may start, end or requeue themselves meanwhile, so the queue is read again until it shows no other job. Raises
+    UserError if one remains.
     """
     stopped: set[int] = set()
     cancelled: set[int] = set()
@@ -143,16 +141,14 @@ def stop_island(
     )
 
 
-# JOINED gap_job
-# Keep the job in the queue that trains an island in gaps of the schedule, while its chain waits.
-#
-# The job has no place in the queue to lose, so an edit replaces it. ``slurm/island.sbatch`` keeps it apart from the chain.
-
-
 def match_gap_job(
     job: Job, script: str, logs: Path, say: Callable[[str], None], warn: Callable[[str], None]
 ) -> None:
-    """Give the chain of ``job`` one gap job with ``script``, or none if that is empty. Raises UserError."""
+    """Give the chain of ``job`` one gap job with ``script``, or none if that is empty. Raises UserError.
+
+    That job trains the island in gaps of the schedule while the chain waits, and ``slurm/island.sbatch`` keeps the two
+    apart. It has no place in the queue to lose, so an edit replaces it.
+    """
     near = jobs_near(run_folder(job.config), job.config.island.id)
     gap_jobs = [each for each in near if each.name == job.name + GAP]
     is_queued = False
@@ -167,9 +163,11 @@ def match_gap_job(
         return
     # Each would otherwise start only to find the other job, and leave.
     waits = [f"afterany:{each.number}" for each in near if each.name == job.name and each.is_running]
-    waits += ["singleton"] * bool(gap_jobs)
+    if gap_jobs:
+        waits.append("singleton")
+    dependency = [f"--dependency={','.join(waits)}"] if waits else []
     try:
-        number = client.submit(script, *([f"--dependency={','.join(waits)}"] if waits else []))
+        number = client.submit(script, *dependency)
     except UserError as refused:
         warn(f"the chain is queued, but no job for gaps (slurm.backfill): {refused}")
     else:

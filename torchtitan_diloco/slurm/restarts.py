@@ -1,4 +1,12 @@
-"""Decide whether a crashed island restarts inside its job, and on how many nodes."""
+"""Decide whether a crashed island restarts inside its job and on how many nodes, and record failures for later jobs.
+
+Each faulty node has a file, and later jobs exclude it. Delete a node's file to use the node again.
+
+The island's ``starts`` file counts the jobs of a chain that have left no new checkpoint. Each job appends ``STEP JOB``,
+with the step of the checkpoint that it began at. A later line ``waited JOB [SECONDS [hub [COUNT]]]`` takes that one back.
+COUNT is the number of waits for the hub so far, which a checkpoint of unmerged work must not reset. The job scripts of
+earlier releases read and write the same lines.
+"""
 
 import math
 import os
@@ -15,14 +23,20 @@ from torchtitan_diloco.data.reading.checks import unverified_corpora
 from torchtitan_diloco.observe.reading import HUB
 from torchtitan_diloco.store.folder import DumpPaths, StepPaths, step_folders, step_of
 
-# JOINED restarts
-
 PAUSES_S = (5, 30, 120)
 """Seconds before consecutive restarts, in which GPUs release their memory and a short outage can pass."""
 MIN_LEFT_S = 900
 """Walltime that a restart needs to load, compile and save. A job shorter than an hour needs a quarter of its time."""
 START_UP_FACTOR = 6
 """A start-up may take this many times as long as a stalled step. Imports from a parallel file system can take minutes."""
+
+EXCLUSION_DAYS = 7
+"""Days until an excluded node is tried again, since sites repair nodes."""
+MAX_EXCLUDED_NODES = 16
+"""Maximum number of excluded nodes, so that a small cluster does not run out."""
+_NODE_NAME = re.compile(r"\w[\w.,\[\]-]*", re.ASCII)
+
+WAITED = "waited"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,11 +94,9 @@ def start_up_limit_s(config: RunConfig) -> int:
     """
     stuck_s = stuck_limit_s(config.island.stuck_after_s, config.comm.train_timeout_seconds)
     prepared = (os.path.join(source.path, FILE_NAME) for source in config.data.sources if source.prepare_from)
-    if (
-        not 0 < stuck_s < math.inf
-        or not all(map(os.path.exists, prepared))
-        or any(unverified_corpora(config))
-    ):
+    if not 0 < stuck_s < math.inf:
+        return 0
+    if not all(map(os.path.exists, prepared)) or any(unverified_corpora(config)):
         return 0
     return math.ceil(max(START_UP_FACTOR * stuck_s, 2 * config.comm.init_timeout_seconds))
 
@@ -138,16 +150,6 @@ def _why_unfit(config: RunConfig, world: int) -> str:
     return next(broken, "")
 
 
-# JOINED nodes
-# Record faulty nodes, one file each, for later jobs to exclude. Delete a node's file to use the node again.
-
-DAYS = 7
-"""Days until an excluded node is tried again, since sites repair nodes."""
-MOST = 16
-"""Maximum number of excluded nodes, so that a small cluster does not run out."""
-_NODE_NAME = re.compile(r"\w[\w.,\[\]-]*", re.ASCII)
-
-
 def folder_of(config: RunConfig) -> Path:
     """Return the folder of faulty nodes, shared by all runs in the dump folder."""
     return DumpPaths(config.job.dump_folder).bad_nodes
@@ -165,17 +167,8 @@ def left_out(folder: Path, now: float | None = None) -> list[str]:
     files = folder.iterdir() if folder.is_dir() else ()
     # The names go into job scripts, and the folder may hold other files.
     ages = {file.name: now - file.stat().st_mtime for file in files if _NODE_NAME.fullmatch(file.name)}
-    return sorted((name for name in ages if ages[name] < DAYS * 86400), key=lambda name: ages[name])[:MOST]
-
-
-# JOINED progress
-# Count the jobs of a chain that have left no new checkpoint, in the island's ``starts`` file.
-#
-# Each job appends ``STEP JOB``, with the step of the checkpoint that it began at. A later line
-# ``waited JOB [SECONDS [hub [COUNT]]]`` takes that one back. COUNT is the number of waits for the hub so far, which a
-# checkpoint of unmerged work must not reset. The job scripts of earlier releases read and write the same lines.
-
-WAITED = "waited"
+    recent = [name for name, age in ages.items() if age < EXCLUSION_DAYS * 86400]
+    return sorted(recent, key=lambda name: ages[name])[:MAX_EXCLUDED_NODES]
 
 
 @dataclass(frozen=True, slots=True)

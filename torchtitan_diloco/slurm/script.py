@@ -1,4 +1,7 @@
-"""Render a job script: the site's directives and settings, followed by the common part of ``slurm/island.sbatch``."""
+"""Render a job script: the site's directives and settings, followed by the common part of ``slurm/island.sbatch``.
+
+If the job has an image, the script starts the site's container runtime with the run's paths mounted.
+"""
 
 import re
 import shlex
@@ -28,8 +31,21 @@ from torchtitan_diloco.slurm.queued_scripts import TAKE_NEWER
 from torchtitan_diloco.slurm.restarts import folder_of, left_out
 from torchtitan_diloco.util.units import seconds
 
-# JOINED containers
-# Render the lines of a job script that start the site's container runtime, with the run's paths mounted.
+TEMPLATE = Path(assets.__file__).parent / "slurm" / "island.sbatch"
+"""Link to ``slurm/island.sbatch``, so that the installed package includes the script."""
+LOG = (
+    "# Open the log here: if Slurm could not open it, every job in the chain would fail in turn.",
+    'exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1',
+    "",
+)
+GAP_NICE = 100
+"""Slurm lets a job into a gap only if it delays no job of a higher priority, so the chain's priority must be higher."""
+COMMON = "# ---- From here on the same in every job"
+EXCLUDE = re.compile(r"""(?<!\S)(?:--exclude?(?:=|\s+)|-x\s*)("[^"]*"|'[^']*'|\S+)""")
+MODULE = re.compile(r"\b(module|ml)\s")
+LOAD_MODULE_SYSTEM = (
+    "type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells"
+)
 
 ADD_MOUNT = r"""# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well.
 # A missing path may be in the image, or be the prefix of files.
@@ -52,122 +68,14 @@ _NOT_LOCAL = re.compile(r"(bundled|hf):|\w+://")
 _WILDCARD = re.compile(r"[^/}]*[*?\[][^}]*$")
 """A pattern's end, from its first name with a wildcard, outside any ``${...}``."""
 
+_USE_RUNTIME = '[ "${container[0]:-}" != RUNTIME ] || container=("${runtime[@]}" "${container[@]:1}")'
+
 
 class Mount(NamedTuple):
     """A path as a shell word. ``create`` marks a folder that the job writes to."""
 
     word: str
     create: bool = False
-
-
-def shell_word(text: str) -> str:
-    """Quote a shell word so that the job's variables still expand."""
-    return double_quoted(text) if "$" in text or "\\" in text else shlex.quote(text)
-
-
-def with_home(folder: str) -> str:
-    """Replace a leading ``~``, which bash does not expand inside quotes."""
-    return re.sub(r"^~(?=/|$)", "$HOME", folder)
-
-
-def run_mounts(job: Job, written: Mapping[str, str]) -> Iterator[Mount]:
-    """Yield the paths that the island reads and writes. ``written`` is `Resolved.written_paths`."""
-    config = job.config
-    # The job creates these in their parent folders.
-    created = {config.job.save_config_file, *(each.path for each in config.data.sources if each.prepare_from)}
-    for key, path in path_items(config, [*island_paths(config), "model.hf_config"]):
-        is_in_island_folder = key in ISLAND_OUTPUTS and not path.startswith(("/", "$"))
-        if not path or is_in_island_folder or _NOT_LOCAL.match(path) or isinstance(path, Malformed):
-            continue
-        # The job expands its paths again, except for the dump folder.
-        text = as_written(path) if key == DUMP_FOLDER else written.get(path, as_written(path))
-        text = re.sub(r"^~[^/]+", lambda user: as_written(_home_of(user[0])), with_home(text))
-        is_corpus = key.startswith("data.sources") or key == "validation.dataset_path"
-        if is_corpus and path not in created:  # it may be a pattern
-            yield Mount(shell_word(_WILDCARD.sub("", text) or "."))
-        elif path in created:
-            yield Mount(f'"$(dirname -- {shell_word(text)})"', create=True)
-        else:
-            yield Mount(shell_word(text), create=key in (DUMP_FOLDER, "transport.dir", *ISLAND_OUTPUTS))
-
-
-def site_binds(job: Job) -> Iterator[str]:
-    """Yield the line that lists the site's own mounts in ``binds``, if the job has an image."""
-    site = job.site
-    # The node-local folder holds $caches and temporary files. Containers already have /tmp.
-    folders = [*site.binds, *([site.node_local_dir] if site.node_local_dir != "/tmp" else [])]
-    if job.wanted.image:
-        yield f"binds=({' '.join(shell_word(with_home(folder)) for folder in folders)})"
-
-
-_USE_RUNTIME = '[ "${container[0]:-}" != RUNTIME ] || container=("${runtime[@]}" "${container[@]:1}")'
-
-
-def initial_container(job: Job) -> str:
-    """Return the line that precedes the setup lines, which may replace ``container`` or append to it."""
-    has_runtime = job.wanted.image and job.site.container in ("apptainer", "podman-hpc")
-    return (
-        "container=(RUNTIME) # replaced below by the command that enters the image"
-        if has_runtime
-        else "container=()"
-    )
-
-
-def container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
-    """Yield the lines that set ``container`` or extend ``srun``. They follow all setup lines, which may load the runtime."""
-    site, image = job.site, job.wanted.image
-    if not image or site.container == "none":
-        return
-    yield ADD_MOUNT
-    for word, create in dict.fromkeys([Mount('"$PWD"'), *mounts]):
-        yield f"add_mount {word}{' create' * create}"
-    if job.config.uses_account_token:  # a container may have no home folder, or a new one each time
-        yield f"export {FOLDER}=${{{FOLDER}:-${{XDG_CONFIG_HOME:-$HOME/.config}}/torchtitan-diloco}}"
-        yield f'add_mount "${FOLDER}"'
-    each = 'for path in "${binds[@]}" "${mounts[@]}"; do'
-    if site.container == "apptainer":
-        gpu = {"cuda": " --nv", "rocm": " --rocm", "none": ""}[site.accelerator]
-        gpu = gpu if site.bind_gpu_libraries else ""
-        yield f'runtime=("$(type -P apptainer || type -P singularity || echo apptainer)" exec{gpu})'
-        yield f'{each} runtime+=(--bind "$path"); done'
-        yield f'runtime+=(--pwd "$PWD" {shlex.quote(image)})'
-        yield _USE_RUNTIME
-    elif site.container == "podman-hpc":
-        yield "runtime=(podman-hpc run --rm --gpu --network host --ipc host --env-host)"
-        yield f'{each} runtime+=(--volume "$path:$path"); done'
-        yield f'runtime+=(--workdir "$PWD" {shlex.quote(image)})'
-        yield _USE_RUNTIME
-    else:  # CSCS's Container Engine extends pyxis, and adds these mounts to those of the EDF
-        option = "--environment" if site.container == "edf" else "--container-image"
-        yield f"""list=''; {each} list+=,$path:$path; done"""
-        chosen = shell_word(f"{option}={as_written(image)}")
-        yield f'srun+=({chosen} --container-workdir="$PWD" --container-mounts="${{list#,}}")'
-
-
-def _home_of(user: str) -> str:
-    try:
-        return expand(user)
-    except ValueError:
-        return user
-
-
-# JOINED script
-
-TEMPLATE = Path(assets.__file__).parent / "slurm" / "island.sbatch"
-"""Link to ``slurm/island.sbatch``, so that the installed package includes the script."""
-LOG = (
-    "# Open the log here: if Slurm could not open it, every job in the chain would fail in turn.",
-    'exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1',
-    "",
-)
-GAP_NICE = 100
-"""Slurm lets a job into a gap only if it delays no job of a higher priority, so the chain's priority must be higher."""
-COMMON = "# ---- From here on the same in every job"
-EXCLUDE = re.compile(r"""(?<!\S)(?:--exclude?(?:=|\s+)|-x\s*)("[^"]*"|'[^']*'|\S+)""")
-MODULE = re.compile(r"\b(module|ml)\s")
-LOAD_MODULE_SYSTEM = (
-    "type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells"
-)
 
 
 def common() -> str:
@@ -211,9 +119,8 @@ def script_of(
     Raises:
         UserError: As `head` does.
     """
-    if (
-        DUMP_FOLDER in expanded
-    ):  # the job's environment may differ, and the job name and logs depend on this folder
+    # The job's environment may differ, and the job name and logs depend on this folder.
+    if DUMP_FOLDER in expanded:
         overrides = [*overrides, f"--{DUMP_FOLDER}={as_written(job.config.job.dump_folder)}"]
     folder = str(island_folder(job.config))
     text = file.read_text(encoding="utf-8-sig")
@@ -238,7 +145,7 @@ def script_of(
         *([] if any(option.startswith("--output=") for option in job.wanted.directives) else LOG),
     ]
     lines = [
-        *head(job, comments, settings, run_mounts(job, written_paths or {})),
+        *head(job, comments, settings, _run_mounts(job, written_paths or {})),
         "",
         "config=$folder/logs/$SLURM_JOB_ID.toml",
         '(umask 077; : >>"$config") 2>/dev/null # slurm.setup can hold secrets',
@@ -282,12 +189,12 @@ def head(job: Job, comments: Sequence[str], settings: Sequence[str], mounts: Ite
         *settings,
         *([LOAD_MODULE_SYSTEM] if uses_modules else []),
         *job.site.setup,
-        *variable_checks(job),  # the setup lines may define the folders' variables
+        *_variable_checks(job),  # the setup lines may define the folders' variables
         *_overridable(job),
-        caches(job),
-        *(f"export {name}={value}" for name, value in environment(job)),
+        _cache_line(job),
+        *(f"export {name}={value}" for name, value in _environment(job)),
         *job.wanted.setup,
-        *container_lines(job, mounts),
+        *_container_lines(job, mounts),
     ]
 
 
@@ -303,9 +210,8 @@ def directives(job: Job) -> Iterator[str]:
         if value:
             yield f"--{name}={value}"
     yield f"--nodes={job.node_range}"
-    if (
-        "-" not in job.node_range
-    ):  # with it, Slurm 22.05 grants only the least of a range; one task is the default
+    # With this option, Slurm 22.05 grants only the least of a range. One task is the default.
+    if "-" not in job.node_range:
         yield "--ntasks-per-node=1"
     if len(job.node_counts) > 1:
         yield "--no-kill"  # keep the allocation when a node fails
@@ -360,34 +266,33 @@ def _overridable(job: Job) -> Iterator[str]:
     """Yield the assignments that ``slurm.setup`` may change."""
     python = job.wanted.python or ("python" if job.wanted.image else sys.executable)
     yield f"python={shlex.quote(python)}"
-    yield initial_container(job)
-    yield f"srun=({' '.join(map(shell_word, job.site.srun))})"
-    yield from site_binds(job)
+    yield _initial_container(job)
+    yield f"srun=({' '.join(map(_shell_word, job.site.srun))})"
+    yield from _site_binds(job)
 
 
-def caches(job: Job) -> str:
+def _cache_line(job: Job) -> str:
     """Return the line that names the folder of compiled kernels. They are many small files, so it is on the node."""
-    return "caches=" + double_quoted(f"{with_home(job.site.node_local_dir)}/diloco-$SLURM_JOB_ID")
+    return "caches=" + double_quoted(f"{_with_home(job.site.node_local_dir)}/diloco-$SLURM_JOB_ID")
 
 
-def environment(job: Job) -> Iterator[tuple[str, str]]:
-    """(name, value as the shell reads it) of all variables that the site needs."""
+def _environment(job: Job) -> Iterator[tuple[str, str]]:
+    """Yield (name, value as the shell reads it) of all variables that the site needs."""
     site = job.site
     if site.nccl_ifname:
-        yield "NCCL_SOCKET_IFNAME", shell_word(site.nccl_ifname)
+        yield "NCCL_SOCKET_IFNAME", _shell_word(site.nccl_ifname)
     if site.nccl_ib_hca:
-        yield "NCCL_IB_HCA", shell_word(site.nccl_ib_hca)
+        yield "NCCL_IB_HCA", _shell_word(site.nccl_ib_hca)
     if site.gloo_ifname:
-        yield "GLOO_SOCKET_IFNAME", shell_word(site.gloo_ifname)
+        yield "GLOO_SOCKET_IFNAME", _shell_word(site.gloo_ifname)
     for name, _, value in (variable.partition("=") for variable in site.env):
         yield name, shlex.quote(value)
     if site.proxy:
-        yield "HTTP_PROXY", shell_word(site.proxy)
-        yield "HTTPS_PROXY", shell_word(site.proxy)
+        yield "HTTP_PROXY", _shell_word(site.proxy)
+        yield "HTTPS_PROXY", _shell_word(site.proxy)
     if site.offline:
-        yield from dict.fromkeys(
-            ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE"), "1"
-        ).items()
+        for name in ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE"):
+            yield name, "1"
         yield "WANDB_MODE", "offline"
     names = {"TRITON_CACHE_DIR": "triton", "TORCHINDUCTOR_CACHE_DIR": "inductor"}
     if site.accelerator == "rocm":
@@ -396,7 +301,7 @@ def environment(job: Job) -> Iterator[tuple[str, str]]:
         yield name, f'"$caches/{folder}"'
 
 
-def variable_checks(job: Job) -> Iterator[str]:
+def _variable_checks(job: Job) -> Iterator[str]:
     """Yield lines that set ``undefined`` to a profile key whose folder needs a missing variable."""
     binds = job.site.binds if job.wanted.image else []
     for key, folder in [("node_local_dir", job.site.node_local_dir), *(("binds", each) for each in binds)]:
@@ -410,3 +315,90 @@ def _unused(text: str) -> str:
     while end in text.splitlines():
         end += "_"
     return end
+
+
+def _run_mounts(job: Job, written: Mapping[str, str]) -> Iterator[Mount]:
+    """Yield the paths that the island reads and writes. ``written`` is `Resolved.written_paths`."""
+    config = job.config
+    # The job creates these in their parent folders.
+    created = {config.job.save_config_file, *(each.path for each in config.data.sources if each.prepare_from)}
+    for key, path in path_items(config, [*island_paths(config), "model.hf_config"]):
+        is_in_island_folder = key in ISLAND_OUTPUTS and not path.startswith(("/", "$"))
+        if not path or is_in_island_folder or _NOT_LOCAL.match(path) or isinstance(path, Malformed):
+            continue
+        # The job expands its paths again, except for the dump folder.
+        text = as_written(path) if key == DUMP_FOLDER else written.get(path, as_written(path))
+        text = re.sub(r"^~[^/]+", lambda user: as_written(_home_of(user[0])), _with_home(text))
+        is_corpus = key.startswith("data.sources") or key == "validation.dataset_path"
+        if is_corpus and path not in created:  # it may be a pattern
+            yield Mount(_shell_word(_WILDCARD.sub("", text) or "."))
+        elif path in created:
+            yield Mount(f'"$(dirname -- {_shell_word(text)})"', create=True)
+        else:
+            yield Mount(_shell_word(text), create=key in (DUMP_FOLDER, "transport.dir", *ISLAND_OUTPUTS))
+
+
+def _site_binds(job: Job) -> Iterator[str]:
+    """Yield the line that lists the site's own mounts in ``binds``, if the job has an image."""
+    site = job.site
+    # The node-local folder holds $caches and temporary files. Containers already have /tmp.
+    folders = [*site.binds, *([site.node_local_dir] if site.node_local_dir != "/tmp" else [])]
+    if job.wanted.image:
+        yield f"binds=({' '.join(_shell_word(_with_home(folder)) for folder in folders)})"
+
+
+def _initial_container(job: Job) -> str:
+    """Return the line that precedes the setup lines, which may replace ``container`` or append to it."""
+    has_runtime = job.wanted.image and job.site.container in ("apptainer", "podman-hpc")
+    if has_runtime:
+        return "container=(RUNTIME) # replaced below by the command that enters the image"
+    return "container=()"
+
+
+def _container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
+    """Yield the lines that set ``container`` or extend ``srun``. They follow all setup lines, which may load the runtime."""
+    site = job.site
+    image = job.wanted.image
+    if not image or site.container == "none":
+        return
+    yield ADD_MOUNT
+    for word, create in dict.fromkeys([Mount('"$PWD"'), *mounts]):
+        yield f"add_mount {word}{' create' * create}"
+    if job.config.uses_account_token:  # a container may have no home folder, or a new one each time
+        yield f"export {FOLDER}=${{{FOLDER}:-${{XDG_CONFIG_HOME:-$HOME/.config}}/torchtitan-diloco}}"
+        yield f'add_mount "${FOLDER}"'
+    each = 'for path in "${binds[@]}" "${mounts[@]}"; do'
+    if site.container == "apptainer":
+        gpu = {"cuda": " --nv", "rocm": " --rocm", "none": ""}[site.accelerator]
+        gpu = gpu if site.bind_gpu_libraries else ""
+        yield f'runtime=("$(type -P apptainer || type -P singularity || echo apptainer)" exec{gpu})'
+        yield f'{each} runtime+=(--bind "$path"); done'
+        yield f'runtime+=(--pwd "$PWD" {shlex.quote(image)})'
+        yield _USE_RUNTIME
+    elif site.container == "podman-hpc":
+        yield "runtime=(podman-hpc run --rm --gpu --network host --ipc host --env-host)"
+        yield f'{each} runtime+=(--volume "$path:$path"); done'
+        yield f'runtime+=(--workdir "$PWD" {shlex.quote(image)})'
+        yield _USE_RUNTIME
+    else:  # CSCS's Container Engine extends pyxis, and adds these mounts to those of the EDF
+        option = "--environment" if site.container == "edf" else "--container-image"
+        yield f"""list=''; {each} list+=,$path:$path; done"""
+        chosen = _shell_word(f"{option}={as_written(image)}")
+        yield f'srun+=({chosen} --container-workdir="$PWD" --container-mounts="${{list#,}}")'
+
+
+def _home_of(user: str) -> str:
+    try:
+        return expand(user)
+    except ValueError:
+        return user
+
+
+def _shell_word(text: str) -> str:
+    """Quote a shell word so that the job's variables still expand."""
+    return double_quoted(text) if "$" in text or "\\" in text else shlex.quote(text)
+
+
+def _with_home(folder: str) -> str:
+    """Replace a leading ``~``, which bash does not expand inside quotes."""
+    return re.sub(r"^~(?=/|$)", "$HOME", folder)

@@ -41,28 +41,6 @@ from torchtitan_diloco.store.folder import MILESTONES, DumpPaths, IslandPaths, J
 from torchtitan_diloco.store.milestones import Progress as CommandProgress
 from torchtitan_diloco.store.milestones import progress_in
 
-# JOINED short_jobs
-# Count the time of a job with ``slurm.backfill`` that release 0.9.0 has queued, which takes the gaps itself.
-
-
-def has_time_left(logs: Path, job: str, *, spent_s: int, time_s: int, time_min_s: int) -> bool:
-    """Add a start of ``spent_s`` to a job's total, and return whether the rest of ``time_s`` is worth another.
-
-    If it is not, the count begins again, for a job that requeues itself anyway. Raises OSError.
-    """
-    file = LogPaths(logs).job_file(job, JobFile.USED)
-    earlier = read_text(file).strip()
-    used_s = spent_s + (int(earlier) if earlier.isdecimal() else 0)
-    if used_s + time_min_s > time_s:
-        file.unlink(missing_ok=True)
-        return False
-    logs.mkdir(exist_ok=True)
-    file.write_text(f"{used_s}\n")
-    return True
-
-
-# JOINED supervisor
-
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""
 
@@ -160,13 +138,13 @@ class _Wait:
     Attributes:
         awaited: What the island has waited for, for the log.
         minutes: The delay before the requeued job may start.
-        is_hopeless, verdict: Whether this job has waited too often, and what it logs then.
+        exceeds_limit, verdict: Whether this job has waited too often, and what it logs then.
         may_fill_walltime: Whether the job is requeued even if its time is up, because the wait may have taken all of it.
     """
 
     awaited: str
     minutes: int
-    is_hopeless: bool
+    exceeds_limit: bool
     verdict: str
     may_fill_walltime: bool
 
@@ -307,18 +285,15 @@ class Supervisor:
             self._do("log", "refused: another job trains this island")
             self._do("exit", EXIT_USAGE)
             return
-        if facts.step_code == HUNG_START_UP:
+        has_hung = facts.step_code == HUNG_START_UP
+        if has_hung:
             self._report_hung_start_up(step)
         self._do("log", f"ended at step {step} without having saved anything newer")
         healthy_before = len(state.healthy)
         faulty = self._exclude_failed_nodes()
         if not self._restart(lost_node=len(state.healthy) < healthy_before):
             if facts.launched:
-                how = (
-                    "hung in its start-up"
-                    if facts.step_code == HUNG_START_UP
-                    else f"exited with {facts.step_code}"
-                )
+                how = "hung in its start-up" if has_hung else f"exited with {facts.step_code}"
                 self._do(CRASHED, f"its trainer {how}; see the job's log")
             if self._must_end() and not faulty:
                 self._end_at_limit(EXIT_FAILED)
@@ -425,7 +400,7 @@ class Supervisor:
             awaited="the other islands",
             # After a long wait, a delay would only make it less likely that the sites meet.
             minutes=_backoff(progress.waits) if waited_s < MIN_WAIT_S else 0,
-            is_hopeless=progress.waits > MAX_HUB_WAITS and progress.waited_s >= self._walltime_s,
+            exceeds_limit=progress.waits > MAX_HUB_WAITS and progress.waited_s >= self._walltime_s,
             verdict=f"this job could not join the run at {progress.waits} starts",
             may_fill_walltime=True,
         )
@@ -438,7 +413,7 @@ class Supervisor:
         return _Wait(
             awaited="the hub" if island.cause == HUB else "a connection to the run",
             minutes=_backoff(waits),
-            is_hopeless=waits > MAX_HUB_WAITS,
+            exceeds_limit=waits > MAX_HUB_WAITS,
             verdict=f"nothing was merged at {waits} starts of this island; check {suspect}",
             may_fill_walltime=False,
         )
@@ -454,7 +429,7 @@ class Supervisor:
         must_end = self._must_end()
         if self._stop.exists():
             self._do("cancel_successors")
-        elif wait.is_hopeless:
+        elif wait.exceeds_limit:
             self._do("log", wait.verdict)
         elif must_end and not wait.may_fill_walltime:
             self._end_at_limit(EXIT_RESUMABLE)
@@ -509,7 +484,7 @@ class Supervisor:
     def _requeue_short_job(self, code: int) -> None:
         facts = self._facts
         limits = {"time_s": facts.time_s, "time_min_s": facts.time_min_s}
-        if not (facts.is_gap or has_time_left(self._logs, facts.job, spent_s=self._walltime_s, **limits)):
+        if not (facts.is_gap or _has_time_left(self._logs, facts.job, spent_s=self._walltime_s, **limits)):
             self._do("log", "this job has now had its slurm.time, in several short starts")
             return
         self._do("log", f"this start had {self._walltime_s} s of the job's {facts.time_s} s (slurm.backfill)")
@@ -551,10 +526,10 @@ class Supervisor:
 
     def _requeue(self, code: int, minutes: int, *changes: str) -> None:
         """Requeue this job. The commands after this one run only if Slurm refuses."""
-        excluded = (
-            [f"ExcNodeList={','.join(left_out(self._bad_nodes))}"] if self._state.has_faulty_node else []
-        )
-        self._do("requeue_job", code, *([_start_time(minutes)] if minutes else []), *excluded, *changes)
+        updates = [_start_time(minutes)] if minutes else []
+        if self._state.has_faulty_node:
+            updates.append(f"ExcNodeList={','.join(left_out(self._bad_nodes))}")
+        self._do("requeue_job", code, *updates, *changes)
 
     def _launch(self, size: int, step: int, restore_cache: bool) -> None:
         """Start a step. Without ``restore_cache`` it compiles again, in case a bad kernel prevented a checkpoint."""
@@ -650,3 +625,20 @@ def _backoff(waits: int) -> int:
 
 def _start_time(minutes: int) -> str:
     return f"StartTime=now+{minutes}minutes"
+
+
+def _has_time_left(logs: Path, job: str, *, spent_s: int, time_s: int, time_min_s: int) -> bool:
+    """Add a start of ``spent_s`` to a job's total, and return whether the rest of ``time_s`` is worth another.
+
+    If it is not, the count begins again, for a job that requeues itself anyway. This serves the jobs with
+    ``slurm.backfill`` that release 0.9.0 has queued, which take the gaps themselves. Raises OSError.
+    """
+    file = LogPaths(logs).job_file(job, JobFile.USED)
+    earlier = read_text(file).strip()
+    used_s = spent_s + (int(earlier) if earlier.isdecimal() else 0)
+    if used_s + time_min_s > time_s:
+        file.unlink(missing_ok=True)
+        return False
+    logs.mkdir(exist_ok=True)
+    file.write_text(f"{used_s}\n")
+    return True

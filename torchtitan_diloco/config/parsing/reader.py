@@ -1,4 +1,9 @@
-"""Reads parsed TOML into a `Layer`, reporting every key that is unknown, wrong, retired or not allowed there."""
+"""Read parsed TOML into `Layer` objects, reporting every key that is unknown, wrong, retired or not allowed there.
+
+`Reader` reads the sections of the schema. Three kinds of table need more: each [[islands]] table is a layer of its own,
+over the one that all islands share; TorchTitan v0.2's [fault_tolerance] is translated to our settings; and a plug-in's
+options are checked once the settings that name the plug-in are known.
+"""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -51,17 +56,27 @@ from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.outer.registry import OUTER, TABLES, build_options, is_option, options_in
 
-# JOINED reader
-
 Refusal = Callable[[str], str | None]
 """Key -> reason it is not allowed here, or None."""
 
+Problem = tuple[Where | None, str, str]
+"""A location, a key and a message."""
+
+KEY = "islands"
+
+SECTION = "fault_tolerance"
+_DEFAULT_SYNC_STEPS = 5
+"""TorchTitan v0.2's default for ``fault_tolerance.sync_steps``."""
+
 
 def dotted(path: KeyPath) -> str:
-    """``data.sources[0].path``"""
+    """Return a path as messages show it, such as ``data.sources[0].path``."""
     text = ""
     for part in path:
-        text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else part
+        if isinstance(part, int):
+            text += f"[{part}]"
+        else:
+            text += f".{part}" if text else part
     return text
 
 
@@ -137,7 +152,7 @@ class Reader:
             else:
                 self.unknown(key, here, value)
 
-    def named_value(self, key: str, here: KeyPath, value: Any) -> None:
+    def named_value(self, key: str, here: KeyPath, value: object) -> None:
         """Like ``value``, and remember a name other than the schema's for later messages."""
         name = dotted(here[len(self.root) :])
         if name != key and key in self.layer.values:
@@ -147,7 +162,7 @@ class Reader:
         if name != key:
             self.renamed[key] = name
 
-    def value(self, key: str, here: KeyPath, value: Any) -> None:
+    def value(self, key: str, here: KeyPath, value: object) -> None:
         """Validate and store the value of a schema key."""
         why = self.refusal(key)
         if why:
@@ -155,8 +170,9 @@ class Reader:
         elif key in self.renamed:
             self.problem(here, f"is given a second time, as {self.renamed[key]}; keep one of them")
         elif is_array_of_tables(key):
-            table = getattr(keys()[key].item, "table", None)
-            self.layer.put(key, self.tables(table, value, here), self.at(here))
+            item = keys()[key].item
+            assert item is not None and item.table is not None
+            self.layer.put(key, self.tables(item.table, value, here), self.at(here))
         else:
             try:
                 checked = check_value(keys()[key], self.substitute(here, value) or value)
@@ -171,14 +187,14 @@ class Reader:
                 else:
                     self.problem(here, str(e))
 
-    def option(self, key: str, here: KeyPath, value: Any) -> None:
-        """Store a plug-in's option, which ``parsing.options`` checks once the plug-in is known."""
+    def option(self, key: str, here: KeyPath, value: object) -> None:
+        """Store a plug-in's option, which `convert_options` checks once the plug-in is known."""
         if why := self.refusal(key):
             self.problem(here, f"cannot differ between islands: {why}")
         else:
             self.layer.put(key, value, self.at(here))
 
-    def tables(self, table: Any, value: Any, path: KeyPath) -> list[Any]:
+    def tables(self, table: type, value: object, path: KeyPath) -> list[Any]:
         """Entries of an array of tables, as instances of the dataclass ``table``."""
         key = dotted(path)
         if not isinstance(value, list):
@@ -223,9 +239,7 @@ class Reader:
             self.layer.bad.add(self.key(path))
         return values if all(name in values for name in required(table)) else None
 
-    # ---- settings removed or moved in TorchTitan 0.3
-
-    def substitute(self, here: KeyPath, value: Any) -> str | None:
+    def substitute(self, here: KeyPath, value: object) -> str | None:
         """Return the equivalent of an unsupported value and note it, or return None."""
         pattern, used = SUBSTITUTES.get(self.key(here), ("", None))
         if not (used and isinstance(value, str) and re.fullmatch(pattern, value)):
@@ -233,7 +247,7 @@ class Reader:
         self.note(here, f'is read as "{used}" instead of "{value}"; speed and memory use may differ')
         return used
 
-    def retired(self, key: str, here: KeyPath, value: Any) -> None:
+    def retired(self, key: str, here: KeyPath, value: object) -> None:
         if self.substitute(here, value):
             return
         if any(type(v) is type(value) and v == value for v in HARMLESS.get(key, ())):
@@ -243,7 +257,7 @@ class Reader:
         else:
             self.problem(here, f"gone in TorchTitan 0.3: {RETIRED[key]}")
 
-    def defer(self, key: str, here: KeyPath, value: Any, mistake: str) -> None:
+    def defer(self, key: str, here: KeyPath, value: object, mistake: str) -> None:
         at = f"{dotted(here)} at {self.place(here)}"
         self.deferred.append(Deferred(key, value, self.at(here), mistake, at))
 
@@ -282,7 +296,7 @@ class Reader:
         key = dotted(here)
         self.notes.append(Finding(f"{key} at {self.place(here)} {text}", remedy, severity="note", key=key))
 
-    def unknown(self, key: str, here: KeyPath, value: Any) -> None:
+    def unknown(self, key: str, here: KeyPath, value: object) -> None:
         is_table = isinstance(value, dict) or (
             isinstance(value, list) and bool(value) and isinstance(value[0], dict)
         )
@@ -291,7 +305,9 @@ class Reader:
             return
         message, meant = unknown_section(key)
         self.problem(here, message)
-        for name in value if meant in sections() and isinstance(value, dict) else ():
+        if meant not in sections() or not isinstance(value, dict):
+            return
+        for name in value:
             if f"{meant}.{name}" not in keys() and f"{meant}.{name}" not in sections():
                 self.problem((*here, name), unknown_key(f"{meant}.{name}"))
 
@@ -301,11 +317,165 @@ def _has_old_keys(key: str) -> bool:
     return any(old.startswith(f"{key}.") for old in (*RETIRED, *MOVED))
 
 
-# JOINED options
-# Check the tables of plug-in options, once the settings that name the plug-ins are known.
+@dataclass(slots=True)
+class Island:
+    """A parsed [[islands]] table and its settings."""
 
-Problem = tuple[Where | None, str, str]
-"""A location, a key and a message."""
+    table: IslandTable
+    layer: Layer
+    where: Where | None
+    """Where the table begins."""
+    notes: list[str] = field(default_factory=list)
+    deferred: list[Deferred] = field(default_factory=list)
+
+    def world(self) -> int | None:
+        """Return the island's world size, or None if unspecified."""
+        return None if self.table.ranks is None else self.table.nodes * self.table.ranks
+
+
+def read_islands(
+    problems: Problems, written: object, lines: dict[KeyPath, int], otherwise: Where | None = None
+) -> list[Island]:
+    """Read the [[islands]] tables in order, adding errors to ``problems``."""
+    if not isinstance(written, list):
+        got = describe(written)
+        problems.add(
+            lines.get((KEY,), otherwise), KEY, f"must be an array of tables, written [[islands]], got {got}"
+        )
+        return []
+    found = []
+    taken: set[int] = set()
+    nameless: list[IslandTable] = []
+    for i, entry in enumerate(written):
+        root: KeyPath = (KEY, i)
+        layer = Layer()
+        reader = Reader(problems, layer, lines, otherwise=otherwise, root=root, refusal=why_shared)
+        values = None
+        if isinstance(entry, dict):
+            own = {name: value for name, value in entry.items() if name in kinds(IslandTable)}
+            typos = {
+                name: _island_key_suggestion(name, value, root)
+                for name, value in entry.items()
+                if name not in own
+            }
+            for name, message in typos.items():
+                if message:
+                    reader.problem((*root, name), message)
+            reader.read({name: entry[name] for name, message in typos.items() if not message})
+            values = reader.fields(IslandTable, own, root)
+        else:
+            reader.problem(root, f"must be a table, written [[islands]], got {describe(entry)}")
+        table = IslandTable(**(values or {"id": 0}), settings=layer.values)
+        if values is None:
+            nameless.append(table)
+        else:
+            taken.add(table.id)
+        found.append(Island(table, layer, reader.at(root), reader.notes, reader.deferred))
+    # Keep placeholders for tables without an id, so that later indexes stay correct.
+    free = (number for number in range(len(found)) if number not in taken)
+    for table, number in zip(nameless, free, strict=False):
+        table.id = number
+    _check_island_ids(problems, found)
+    return found
+
+
+def _island_key_suggestion(name: str, value: object, root: KeyPath) -> str:
+    """Return a suggestion if the key resembles an island table key, which is likelier than a run setting."""
+    is_section = name in kinds(RunConfig) or isinstance(value, dict)
+    if is_section or not near_item_keys(name, dotted(root), IslandTable):
+        return ""
+    return unknown_item_key(name, dotted(root), IslandTable)
+
+
+def _check_island_ids(problems: Problems, islands: list[Island]) -> None:
+    first: dict[int, str] = {}
+    for i, island in enumerate(islands):
+        key = f"{KEY}[{i}].id"
+        where = island.layer.where.get("id")
+        number = island.table.id
+        if number in first:
+            problems.add(
+                where, key, f"({number}) is already that of {first[number]}; give each island its own"
+            )
+        first.setdefault(number, f"{KEY}[{i}]")
+        if number < 0:
+            island.layer.bad.add("island.id")  # already reported for the table
+
+
+def for_island(config: RunConfig, number: int) -> RunConfig:
+    """The configuration of one island of a run, from that of the run as a whole. KeyError if there is no such table."""
+    own = deepcopy(config)
+    own.island.id = number
+    if config.islands:
+        table = {table.id: table for table in config.islands}[number]
+        own.island.name = table.name or own.island.name
+        for key, value in table.settings.items():
+            put(own, OWN_KEY.get(key, key), deepcopy(value))
+    return own
+
+
+def island_configs(config: RunConfig) -> list[RunConfig]:
+    """Return the configuration of each [[islands]] table, or only ``config`` if there are none."""
+    return [for_island(config, number) for number in config.table_ids] or [config]
+
+
+def read_fault_tolerance(reader: Reader, written: object) -> None:
+    """Translate [fault_tolerance] into the reader's layer. Call after reading the other sections."""
+    here = (*reader.root, SECTION)
+    if not isinstance(written, dict):
+        reader.problem(here, f"must be a table, written [{SECTION}], got {describe(written)}")
+        return
+    enable = written.get("enable")
+    if not isinstance(enable, bool):
+        what = "is missing" if enable is None else f"must be true or false, got {describe(enable)}"
+        reader.problem(
+            (*here, "enable"),
+            f"{what}; true converts the table to [semi_sync], and false ignores it",
+        )
+    known = [f"{SECTION}.enable", *FAULT_TOLERANCE_MOVED, *FAULT_TOLERANCE_RETIRED]
+    for name, value in written.items():
+        key = f"{SECTION}.{name}"
+        path = (*here, name)
+        if key not in known:
+            near = nearest_choice(key, known)
+            reader.problem(path, f"unknown key; did you mean {near}?" if near else "unknown key")
+        elif key in FAULT_TOLERANCE_MOVED and enable:
+            reader.moved(path, value, FAULT_TOLERANCE_MOVED[key])
+        elif key in FAULT_TOLERANCE_RETIRED and enable:
+            harmless, remedy = FAULT_TOLERANCE_RETIRED[key]
+            if type(value) is type(harmless) and value == harmless:
+                reader.note(path, "has no effect: it matches the current behaviour", "remove it")
+            else:
+                reader.problem(path, remedy)
+    if enable is False:
+        reader.note(here, 'is switched off (enable = false): semi_sync.method = "none" unless it is written')
+        if "semi_sync.method" not in reader.layer.values:
+            reader.layer.put("semi_sync.method", "none", reader.at((*here, "enable")))
+    elif enable:
+        _apply_v02_defaults(reader, written)
+
+
+def _apply_v02_defaults(reader: Reader, written: dict[str, Any]) -> None:
+    """Apply v0.2's defaults to an enabled [fault_tolerance] table."""
+    here = (*reader.root, SECTION)
+    if "semi_sync_method" not in written and "semi_sync.method" not in reader.layer.values:
+        reader.layer.put("semi_sync.method", "sync", reader.at(here))
+        reader.note(
+            here, 'has no semi_sync_method: semi_sync.method = "sync", which averages gradients in every step'
+        )
+    if "sync_steps" not in written and "semi_sync.sync_every" not in reader.layer.values:
+        reader.layer.put("semi_sync.sync_every", _DEFAULT_SYNC_STEPS, reader.at(here))
+        reader.note(here, f"leaves sync_steps to its default: semi_sync.sync_every = {_DEFAULT_SYNC_STEPS}")
+    total = reader.layer.values.get("training.global_batch_size", -1)
+    islands = reader.layer.values.get("semi_sync.num_islands", 1)
+    if total > 0 and islands > 1 and total % islands == 0:
+        key = ("training", "global_batch_size")
+        reader.layer.put("training.global_batch_size", total // islands, reader.at((*reader.root, *key)))
+        reader.note(
+            (*reader.root, *key),
+            f"({total}) counted all islands with [{SECTION}]; it is read as {total // islands} per island",
+            "write that value when you move to [semi_sync]",
+        )
 
 
 class Text(str):
@@ -331,11 +501,9 @@ def default_options(table: str, options: type | None) -> dict[str, Any]:
     if options is None:
         return {}
     return {
-        f"{table}.{field.name}": field.default
-        if field.default_factory is MISSING
-        else field.default_factory()
-        for field in fields(options)
-        if field.name not in required(options)
+        f"{table}.{each.name}": each.default if each.default_factory is MISSING else each.default_factory()
+        for each in fields(options)
+        if each.name not in required(options)
     }
 
 
@@ -382,174 +550,3 @@ def broken_options(table: str, options: type, owner: str, layers: Sequence[Layer
         names = sorted(values, key=lambda name: name not in message)  # it usually names the option
         places = (place(f"{table}.{name}", layers) for name in names)
         yield next(filter(None, places), None), table, message
-
-
-# JOINED fault_tolerance
-# TorchTitan v0.2's [fault_tolerance] table, semi-synchronous training with TorchFT, as our own settings.
-
-SECTION = "fault_tolerance"
-_DEFAULT_SYNC_STEPS = 5
-"""TorchTitan v0.2's default for ``sync_steps``."""
-
-
-def read_fault_tolerance(reader: Reader, written: Any) -> None:
-    """Translate the table into the reader's layer. Call after reading the other sections."""
-    here = (*reader.root, SECTION)
-    if not isinstance(written, dict):
-        reader.problem(here, f"must be a table, written [{SECTION}], got {describe(written)}")
-        return
-    enable = written.get("enable")
-    if not isinstance(enable, bool):
-        what = "is missing" if enable is None else f"must be true or false, got {describe(enable)}"
-        reader.problem(
-            (*here, "enable"),
-            f"{what}; true converts the table to [semi_sync], and false ignores it",
-        )
-    known = [f"{SECTION}.enable", *FAULT_TOLERANCE_MOVED, *FAULT_TOLERANCE_RETIRED]
-    for name, value in written.items():
-        key, path = f"{SECTION}.{name}", (*here, name)
-        if key not in known:
-            near = nearest_choice(key, known)
-            reader.problem(path, f"unknown key; did you mean {near}?" if near else "unknown key")
-        elif key in FAULT_TOLERANCE_MOVED and enable:
-            reader.moved(path, value, FAULT_TOLERANCE_MOVED[key])
-        elif key in FAULT_TOLERANCE_RETIRED and enable:
-            harmless, remedy = FAULT_TOLERANCE_RETIRED[key]
-            if type(value) is type(harmless) and value == harmless:
-                reader.note(path, "has no effect: it matches the current behaviour", "remove it")
-            else:
-                reader.problem(path, remedy)
-    if enable is False:
-        reader.note(here, 'is switched off (enable = false): semi_sync.method = "none" unless it is written')
-        if "semi_sync.method" not in reader.layer.values:
-            reader.layer.put("semi_sync.method", "none", reader.at((*here, "enable")))
-    elif enable:
-        _complete(reader, written)
-
-
-def _complete(reader: Reader, written: dict[str, Any]) -> None:
-    """Apply v0.2's defaults to an enabled table."""
-    here = (*reader.root, SECTION)
-    if "semi_sync_method" not in written and "semi_sync.method" not in reader.layer.values:
-        reader.layer.put("semi_sync.method", "sync", reader.at(here))
-        reader.note(
-            here, 'has no semi_sync_method: semi_sync.method = "sync", which averages gradients in every step'
-        )
-    if "sync_steps" not in written and "semi_sync.sync_every" not in reader.layer.values:
-        reader.layer.put("semi_sync.sync_every", _DEFAULT_SYNC_STEPS, reader.at(here))
-        reader.note(here, f"leaves sync_steps to its default: semi_sync.sync_every = {_DEFAULT_SYNC_STEPS}")
-    total = reader.layer.values.get("training.global_batch_size", -1)
-    islands = reader.layer.values.get("semi_sync.num_islands", 1)
-    if total > 0 and islands > 1 and total % islands == 0:
-        key = ("training", "global_batch_size")
-        reader.layer.put("training.global_batch_size", total // islands, reader.at((*reader.root, *key)))
-        reader.note(
-            (*reader.root, *key),
-            f"({total}) counted all islands with [{SECTION}]; it is read as {total // islands} per island",
-            "write that value when you move to [semi_sync]",
-        )
-
-
-# JOINED islands
-# The [[islands]] tables: one layer of settings each, over those that all islands share.
-
-KEY = "islands"
-
-
-@dataclass(slots=True)
-class Island:
-    """A parsed [[islands]] table and its settings."""
-
-    table: IslandTable
-    layer: Layer
-    where: Where | None
-    """Where the table begins."""
-    notes: list[str] = field(default_factory=list)
-    deferred: list[Deferred] = field(default_factory=list)
-
-    def world(self) -> int | None:
-        """Return the island's world size, or None if unspecified."""
-        return None if self.table.ranks is None else self.table.nodes * self.table.ranks
-
-
-def read_islands(
-    problems: Problems, written: Any, lines: dict[KeyPath, int], otherwise: Where | None = None
-) -> list[Island]:
-    """Read the tables in order, adding errors to ``problems``."""
-    if not isinstance(written, list):
-        got = describe(written)
-        problems.add(
-            lines.get((KEY,), otherwise), KEY, f"must be an array of tables, written [[islands]], got {got}"
-        )
-        return []
-    found = []
-    taken: set[int] = set()
-    nameless: list[IslandTable] = []
-    for i, entry in enumerate(written):
-        root: KeyPath = (KEY, i)
-        layer = Layer()
-        reader = Reader(problems, layer, lines, otherwise=otherwise, root=root, refusal=why_shared)
-        values = None
-        if isinstance(entry, dict):
-            own = {name: value for name, value in entry.items() if name in kinds(IslandTable)}
-            typos = {name: _suggestion(name, value, root) for name, value in entry.items() if name not in own}
-            for name, message in typos.items():
-                if message:
-                    reader.problem((*root, name), message)
-            reader.read({name: entry[name] for name, message in typos.items() if not message})
-            values = reader.fields(IslandTable, own, root)
-        else:
-            reader.problem(root, f"must be a table, written [[islands]], got {describe(entry)}")
-        table = IslandTable(**(values or {"id": 0}), settings=layer.values)
-        if values is None:
-            nameless.append(table)
-        else:
-            taken.add(table.id)
-        found.append(Island(table, layer, reader.at(root), reader.notes, reader.deferred))
-    # Keep placeholders for tables without an id, so that later indexes stay correct.
-    free = (number for number in range(len(found)) if number not in taken)
-    for table, number in zip(nameless, free, strict=False):
-        table.id = number
-    _check(problems, found)
-    return found
-
-
-def _suggestion(name: str, value: Any, root: KeyPath) -> str:
-    """Return a suggestion if the key resembles an island table key, which is likelier than a run setting."""
-    if (
-        name in kinds(RunConfig)
-        or isinstance(value, dict)
-        or not near_item_keys(name, dotted(root), IslandTable)
-    ):
-        return ""
-    return unknown_item_key(name, dotted(root), IslandTable)
-
-
-def for_island(config: RunConfig, number: int) -> RunConfig:
-    """The configuration of one island of a run, from that of the run as a whole. KeyError if there is no such table."""
-    own = deepcopy(config)
-    own.island.id = number
-    if config.islands:
-        table = {table.id: table for table in config.islands}[number]
-        own.island.name = table.name or own.island.name
-        for key, value in table.settings.items():
-            put(own, OWN_KEY.get(key, key), deepcopy(value))
-    return own
-
-
-def island_configs(config: RunConfig) -> list[RunConfig]:
-    """Return the configuration of each [[islands]] table, or only ``config`` if there are none."""
-    return [for_island(config, number) for number in config.table_ids] or [config]
-
-
-def _check(problems: Problems, islands: list[Island]) -> None:
-    first: dict[int, str] = {}
-    for i, island in enumerate(islands):
-        key, where, number = f"{KEY}[{i}].id", island.layer.where.get("id"), island.table.id
-        if number in first:
-            problems.add(
-                where, key, f"({number}) is already that of {first[number]}; give each island its own"
-            )
-        first.setdefault(number, f"{KEY}[{i}]")
-        if number < 0:
-            island.layer.bad.add("island.id")  # already reported for the table

@@ -1,17 +1,18 @@
 """Keys of TorchTitan v0.2 that TorchTitan 0.3.0 cannot honour or knows by another name, and what to do instead."""
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 from torchtitan_diloco.config.parsing.layers import Where
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 
-# JOINED titan_02
-
 _TENSORWISE = "remove it; it belongs to tensorwise scaling, which TorchTitan 0.3 has replaced by rowwise"
 _METHODS = "a package adds methods with @register_semi_sync instead"
 _FT_CONFIG = "torchtitan.components.ft.config"  # only declared the [fault_tolerance] keys
+
+_OVERLAP = "parallelism.pipeline_parallel_expert_parallel_overlap"
+_CONVERTERS = "model.converters"
 
 RETIRED: dict[str, str] = {
     "job.config_file": "give the file on the command line: --job.config_file FILE.toml",
@@ -50,7 +51,7 @@ RETIRED: dict[str, str] = {
 }
 """Full key or section -> the remedy."""
 
-HARMLESS: dict[str, tuple[Any, ...]] = {
+HARMLESS: dict[str, tuple[object, ...]] = {
     "job.custom_config_module": ("", _FT_CONFIG),
     "model.print_after_conversion": (False, True),
     "optimizer.early_step_in_backward": (False,),
@@ -100,6 +101,34 @@ SAME_AS: dict[str, str] = {
 }
 """Retired key -> the key whose value is used; accepted with a note where both are equal."""
 
+FAULT_TOLERANCE_RETIRED: dict[str, tuple[object, str]] = {
+    "fault_tolerance.min_replica_size": (
+        1,
+        "an exchange uses all available islands; set it to 1 or remove it",
+    ),
+    "fault_tolerance.should_quantize": (
+        False,
+        'set it to false or remove it, and write semi_sync.codec.wire = "int8" instead',
+    ),
+    "fault_tolerance.fragment_update_alpha": (
+        0.0,
+        "set it to 0.0 or remove it, and write semi_sync.mix_alpha instead",
+    ),
+}
+"""Other [fault_tolerance] keys -> the accepted value, and the remedy for any other."""
+
+ALIASES: dict[str, str] = {
+    "diloco": "[semi_sync]",
+    "local_sgd": "[semi_sync]",
+    "ft": "[semi_sync]",
+    "fault_tolerance": "[semi_sync]",
+    "profiler": "[profiling]",
+    "validator": "[validation]",
+    "float8": "[quantize.linear.float8]",
+    "mx": "[quantize.linear.mx]",
+}
+"""Sections that people write -> the one that was probably meant."""
+
 
 @dataclass(frozen=True, slots=True)
 class Moved:
@@ -134,47 +163,13 @@ FAULT_TOLERANCE_MOVED: dict[str, Moved] = {
 }
 """[fault_tolerance] -> ours, where `enable = true`."""
 
-FAULT_TOLERANCE_RETIRED: dict[str, tuple[Any, str]] = {
-    "fault_tolerance.min_replica_size": (
-        1,
-        "an exchange uses all available islands; set it to 1 or remove it",
-    ),
-    "fault_tolerance.should_quantize": (
-        False,
-        'set it to false or remove it, and write semi_sync.codec.wire = "int8" instead',
-    ),
-    "fault_tolerance.fragment_update_alpha": (
-        0.0,
-        "set it to 0.0 or remove it, and write semi_sync.mix_alpha instead",
-    ),
-}
-"""Other [fault_tolerance] keys -> the accepted value, and the remedy for any other."""
-
-ALIASES: dict[str, str] = {
-    "diloco": "[semi_sync]",
-    "local_sgd": "[semi_sync]",
-    "ft": "[semi_sync]",
-    "fault_tolerance": "[semi_sync]",
-    "profiler": "[profiling]",
-    "validator": "[validation]",
-    "float8": "[quantize.linear.float8]",
-    "mx": "[quantize.linear.mx]",
-}
-"""Sections that people write -> the one that was probably meant."""
-
-# JOINED deferred
-# Deferred checks of v0.2 settings whose validity depends on other settings.
-
-_OVERLAP = "parallelism.pipeline_parallel_expert_parallel_overlap"
-_CONVERTERS = "model.converters"
-
 
 @dataclass(frozen=True, slots=True)
 class Deferred:
-    """A setting to check once the configuration is complete."""
+    """A v0.2 setting whose validity depends on others, to check once the configuration is complete."""
 
     key: str
-    value: Any
+    value: object
     where: Where | None
     mistake: str
     """Error message if the setting would take effect."""
@@ -201,7 +196,7 @@ class Deferred:
         return f'{self.at} is not used: "{_converter(self.key)}" is not in {_CONVERTERS}'
 
 
-def depends_on_others(key: str, value: Any) -> bool:
+def depends_on_others(key: str, value: object) -> bool:
     """Whether the check of this v0.2 setting must be deferred."""
     if key.startswith("quantize."):
         return key in RETIRED or value in OLD_VALUES.get(key, ())
@@ -209,5 +204,5 @@ def depends_on_others(key: str, value: Any) -> bool:
 
 
 def _converter(key: str) -> str:
-    """``quantize.linear.mx`` of ``quantize.linear.mx.recipe_name``"""
+    """Return a key's converter, such as ``quantize.linear.mx`` for ``quantize.linear.mx.recipe_name``."""
     return key.rpartition(".")[0]

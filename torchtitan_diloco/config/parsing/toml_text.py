@@ -1,4 +1,4 @@
-"""Find the line numbers of TOML keys for error messages; the parser discards them."""
+"""Inspect a TOML file as it is written, without loading it as a run: its depth, its values and the lines of its keys."""
 
 import re
 import tomllib
@@ -8,7 +8,9 @@ from typing import Any
 
 import tomli
 
-# JOINED toml_text
+# These limits keep the time to reject a wrong file short.
+MAX_FILE_BYTES = 256 << 10
+MAX_DEPTH = 32
 
 Path = tuple[str | int, ...]
 """Keys and, for arrays, indexes: ``("data", "sources", 0, "path")``."""
@@ -25,10 +27,35 @@ _BLANK = re.compile(r"(?:[ \t\r\n]|#[^\n]*)*")
 _SPACE = re.compile(r"[ \t]*")
 
 
-def key_lines(text: str) -> dict[Path, int]:
-    """Line (from 1) of every key, table header and array item of a TOML text that a parser has already accepted.
+def too_deep(value: object, levels: int = MAX_DEPTH) -> bool:
+    """Return whether tables and arrays are nested more than ``levels`` deep."""
+    if not isinstance(value, dict | list):
+        return False
+    children = value.values() if isinstance(value, dict) else value
+    return levels == 0 or any(too_deep(child, levels - 1) for child in children)
 
-    Of a table opened several times the first line counts.
+
+def written_values(toml: str) -> dict[str, Any]:
+    """Return a file's values by dotted key. An array of tables is one value. Raises ValueError if it is not TOML."""
+    return dotted(tomllib.loads(toml))
+
+
+def changed_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
+    return sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key))
+
+
+def dotted(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return the values of nested tables by dotted key."""
+    found: dict[str, Any] = {}
+    for name, value in table.items():
+        found |= dotted(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
+    return found
+
+
+def key_lines(text: str) -> dict[Path, int]:
+    """Return the line (from 1) of every key, table header and array item, which the parser discards.
+
+    The text must be valid TOML. Of a table opened several times the first line counts.
     """
     return _Scanner(text).run()
 
@@ -141,39 +168,3 @@ class _Scanner:
     def expect(self, token: str) -> None:
         if not self.take(token):
             raise ValueError(f"expected {token!r} at offset {self.pos}")
-
-
-# JOINED toml_changes
-# Compare two TOML files as they are written, without loading them as a run.
-
-
-def written_values(toml: str) -> dict[str, Any]:
-    """Return a file's values by dotted key. An array of tables is one value. Raises ValueError if it is not TOML."""
-    return dotted(tomllib.loads(toml))
-
-
-def changed_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    return sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key))
-
-
-def dotted(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return the values of nested tables by dotted key."""
-    found: dict[str, Any] = {}
-    for name, value in table.items():
-        found |= dotted(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
-    return found
-
-
-# JOINED limits
-# Limits that keep the time to reject a wrong TOML file short.
-
-MAX_FILE_BYTES = 256 << 10
-MAX_DEPTH = 32
-
-
-def too_deep(value: Any, levels: int = MAX_DEPTH) -> bool:
-    """Return whether tables and arrays are nested more than ``levels`` deep."""
-    if not isinstance(value, dict | list):
-        return False
-    children = value.values() if isinstance(value, dict) else value
-    return levels == 0 or any(too_deep(child, levels - 1) for child in children)

@@ -1,4 +1,7 @@
-"""Checks one value against the kind of its key: from TOML (typed) or from the command line (text)."""
+"""Check one setting against the schema, and suggest the nearest valid name for an unknown key, section or choice.
+
+A value comes from TOML, with a type, or from the command line, as text.
+"""
 
 import json
 import math
@@ -20,105 +23,6 @@ from torchtitan_diloco.config.schema.fields import (
 from torchtitan_diloco.config.validation.errors import without_secrets
 from torchtitan_diloco.outer.registry import TABLES
 
-# JOINED suggestions
-# The nearest valid name for a key or section that does not exist.
-
-_CLOSE_ENOUGH = 0.7
-_SAME_SECTION = 0.15
-"""Bonus of a near miss in the section it was written in over the same name elsewhere."""
-_OTHER_TRAINERS = {"learning_rate": "lr", "max_steps": "steps"}
-"""Hugging Face's names of common settings."""
-
-
-def _likeness(a: str, b: str) -> float:
-    if len(a) > 3 * len(b):  # cannot be close enough, and is slow to compare
-        return 0.0
-    return SequenceMatcher(None, _plain(a), _plain(b)).ratio()
-
-
-def _plain(name: str) -> str:
-    return name.lower().replace("-", "_")
-
-
-def _best(scored: Iterable[tuple[float, str]], limit: int = 3) -> list[str]:
-    ranked = sorted(scored, key=lambda s: -s[0])
-    if not ranked or ranked[0][0] < _CLOSE_ENOUGH:
-        return []
-    return [name for score, name in ranked if score > ranked[0][0] - 1e-9][:limit]
-
-
-def _top_sections() -> str:
-    return ", ".join(section for section in sections() if "." not in section)
-
-
-def keys_named(name: str) -> list[str]:
-    """Return up to three keys that a name without a section may mean, such as "lr" or "batch-size"."""
-    name = _plain(name)
-    name = _OTHER_TRAINERS.get(name, name)
-    exact = [key for key in keys() if key.endswith(f".{name}")]
-    return (exact or [key for key in keys() if key.endswith(f"_{name}")])[:3]
-
-
-def unknown_key(path: str, options: Iterable[str] = ()) -> str:
-    """Return the error message for an unknown dotted key, with suggestions.
-
-    ``options`` names the options of the plug-in that the key's section selects.
-    """
-    section, _, leaf = path.rpartition(".")
-    hint = f" (the keys of a plug-in go in [{section}.options])" * (f"{section}.options" in TABLES)
-    scored = [(_likeness(leaf, name) + _SAME_SECTION, f"{section}.options.{name}") for name in options]
-    for old, moved in (FAULT_TOLERANCE_MOVED | MOVED).items():
-        scored.append((_likeness(leaf, old.rpartition(".")[2]), moved.new))
-    for name in keys():
-        its_section, _, its_leaf = name.rpartition(".")
-        if its_section == section:
-            bonus = _SAME_SECTION
-        elif section and its_section.startswith(section + "."):
-            bonus = _SAME_SECTION / 2
-        else:
-            bonus = 0.0
-        scored.append((_likeness(leaf, its_leaf) + bonus, name))
-    best = keys_named(path) if path in _OTHER_TRAINERS else list(dict.fromkeys(_best(scored)))
-    if best:
-        elsewhere = not best[0].startswith(f"{section}.")
-        return f"unknown key{hint * elsewhere}; did you mean {' or '.join(best)}?"
-    if section in sections():
-        return f"unknown key; [{section}] has: {', '.join(kinds(sections()[section]))}{hint}"
-    return f"unknown key; sections: {_top_sections()}"
-
-
-def near_item_keys(leaf: str, prefix: str, table: type) -> list[str]:
-    """Return the keys that an unknown key inside an array of tables may mean."""
-    return _best((_likeness(leaf, name), f"{prefix}.{name}".lstrip(".")) for name in kinds(table))
-
-
-def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
-    """Return the error message for an unknown key inside an array of tables, for instance ``data.sources[0]``."""
-    if best := near_item_keys(leaf, prefix, table):
-        return f"unknown key; did you mean {' or '.join(best)}?"
-    return f"unknown key; it has: {', '.join(kinds(table))}"
-
-
-def unknown_section(path: str) -> tuple[str, str]:
-    """Return the error message for an unknown table, and the schema's name of the closest section or ""."""
-    leaf = path.rpartition(".")[2]
-    headers = {s: f"[{s}]" for s in (*sections(), *TABLES)}
-    headers |= {key: f"[[{key}]]" for key in keys() if is_array_of_tables(key)}
-    scored = [(max(_likeness(path, s), _likeness(leaf, s.rpartition(".")[2])), h) for s, h in headers.items()]
-    best = [ALIASES[path]] if path in ALIASES else list(dict.fromkeys(_best(scored)))
-    if best:
-        return f"unknown section; did you mean {' or '.join(best)}?", schema_name(best[0].strip("[]"))
-    return f"unknown section; there are: {_top_sections()}", ""
-
-
-def nearest_choice(value: str, choices: Iterable[str]) -> str | None:
-    """The choice that was probably meant."""
-    best = _best(((_likeness(value, c), c) for c in choices), limit=1)
-    return best[0] if best else None
-
-
-# JOINED values
-
 _INTEGER = re.compile(r"[+-]?[0-9][0-9_]*")
 _EXPONENT = re.compile(r"[+-]?[0-9]+(\.[0-9]+)?[eE][+]?[0-9]+")
 _SUFFIXED = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?) ?([KMBT])", re.IGNORECASE | re.ASCII)
@@ -132,13 +36,19 @@ _MUST_BE = {
     "table": "a table",
 }
 
+_CLOSE_ENOUGH = 0.7
+_SAME_SECTION = 0.15
+"""Bonus of a near miss in the section it was written in over the same name elsewhere."""
+_OTHER_TRAINERS = {"learning_rate": "lr", "max_steps": "steps"}
+"""Hugging Face's names of common settings."""
+
 
 class WrongValue(Exception):
     """The value does not fit; the message completes "<key>: ..."."""
 
 
-def describe(value: Any) -> str:
-    """A TOML value in words."""
+def describe(value: object) -> str:
+    """Return a TOML value in words."""
     if isinstance(value, bool):
         return f"a boolean ({str(value).lower()})"
     if isinstance(value, int):
@@ -211,7 +121,8 @@ def check_value(kind: Kind, value: Any) -> Any:
 
 
 def _expected(kind: Kind) -> str:
-    return _MUST_BE[kind.base] + ', such as 2.5e12 or "250B" (K, M, B or T)' * kind.exponent
+    examples = ', such as 2.5e12 or "250B" (K, M, B or T)' if kind.exponent else ""
+    return _MUST_BE[kind.base] + examples
 
 
 def _check_items(kind: Kind, value: list[Any]) -> list[Any]:
@@ -237,7 +148,7 @@ def _one_of(choices: tuple[str, ...]) -> str:
     return quoted[0] if len(quoted) == 1 else f"{', '.join(quoted[:-1])} or {quoted[-1]}"
 
 
-def _without_quotes(kind: Kind, value: Any) -> str:
+def _without_quotes(kind: Kind, value: object) -> str:
     """Suggest removing the quotes in ``steps = "64"``."""
     if not isinstance(value, str):
         return ""
@@ -294,3 +205,91 @@ def _parse_list(kind: Kind, text: str) -> Any:
     else:
         raise WrongValue(f"must be a JSON array, got {_quoted(text)}")
     return value if kind.item.base == "table" else check_value(kind, value)
+
+
+def keys_named(name: str) -> list[str]:
+    """Return up to three keys that a name without a section may mean, such as "lr" or "batch-size"."""
+    name = _plain(name)
+    name = _OTHER_TRAINERS.get(name, name)
+    exact = [key for key in keys() if key.endswith(f".{name}")]
+    return (exact or [key for key in keys() if key.endswith(f"_{name}")])[:3]
+
+
+def unknown_key(path: str, options: Iterable[str] = ()) -> str:
+    """Return the error message for an unknown dotted key, with suggestions.
+
+    ``options`` names the options of the plug-in that the key's section selects.
+    """
+    section, _, leaf = path.rpartition(".")
+    has_plugin = f"{section}.options" in TABLES
+    hint = f" (the keys of a plug-in go in [{section}.options])" if has_plugin else ""
+    scored = [(_likeness(leaf, name) + _SAME_SECTION, f"{section}.options.{name}") for name in options]
+    for old, moved in (FAULT_TOLERANCE_MOVED | MOVED).items():
+        scored.append((_likeness(leaf, old.rpartition(".")[2]), moved.new))
+    for name in keys():
+        its_section, _, its_leaf = name.rpartition(".")
+        if its_section == section:
+            bonus = _SAME_SECTION
+        elif section and its_section.startswith(section + "."):
+            bonus = _SAME_SECTION / 2
+        else:
+            bonus = 0.0
+        scored.append((_likeness(leaf, its_leaf) + bonus, name))
+    best = keys_named(path) if path in _OTHER_TRAINERS else list(dict.fromkeys(_best(scored)))
+    if best:
+        is_in_section = best[0].startswith(f"{section}.")
+        return f"unknown key{'' if is_in_section else hint}; did you mean {' or '.join(best)}?"
+    if section in sections():
+        return f"unknown key; [{section}] has: {', '.join(kinds(sections()[section]))}{hint}"
+    return f"unknown key; sections: {_top_sections()}"
+
+
+def near_item_keys(leaf: str, prefix: str, table: type) -> list[str]:
+    """Return the keys that an unknown key inside an array of tables may mean."""
+    return _best((_likeness(leaf, name), f"{prefix}.{name}".lstrip(".")) for name in kinds(table))
+
+
+def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
+    """Return the error message for an unknown key inside an array of tables, for instance ``data.sources[0]``."""
+    if best := near_item_keys(leaf, prefix, table):
+        return f"unknown key; did you mean {' or '.join(best)}?"
+    return f"unknown key; it has: {', '.join(kinds(table))}"
+
+
+def unknown_section(path: str) -> tuple[str, str]:
+    """Return the error message for an unknown table, and the schema's name of the closest section or ""."""
+    leaf = path.rpartition(".")[2]
+    headers = {s: f"[{s}]" for s in (*sections(), *TABLES)}
+    headers |= {key: f"[[{key}]]" for key in keys() if is_array_of_tables(key)}
+    scored = [(max(_likeness(path, s), _likeness(leaf, s.rpartition(".")[2])), h) for s, h in headers.items()]
+    best = [ALIASES[path]] if path in ALIASES else list(dict.fromkeys(_best(scored)))
+    if best:
+        return f"unknown section; did you mean {' or '.join(best)}?", schema_name(best[0].strip("[]"))
+    return f"unknown section; there are: {_top_sections()}", ""
+
+
+def nearest_choice(value: str, choices: Iterable[str]) -> str | None:
+    """Return the choice that was probably meant, or None."""
+    best = _best(((_likeness(value, c), c) for c in choices), limit=1)
+    return best[0] if best else None
+
+
+def _likeness(a: str, b: str) -> float:
+    if len(a) > 3 * len(b):  # cannot be close enough, and is slow to compare
+        return 0.0
+    return SequenceMatcher(None, _plain(a), _plain(b)).ratio()
+
+
+def _plain(name: str) -> str:
+    return name.lower().replace("-", "_")
+
+
+def _best(scored: Iterable[tuple[float, str]], limit: int = 3) -> list[str]:
+    ranked = sorted(scored, key=lambda s: -s[0])
+    if not ranked or ranked[0][0] < _CLOSE_ENOUGH:
+        return []
+    return [name for score, name in ranked if score > ranked[0][0] - 1e-9][:limit]
+
+
+def _top_sections() -> str:
+    return ", ".join(section for section in sections() if "." not in section)

@@ -24,8 +24,6 @@ from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folde
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.util.versions import INSTALL_04, V04, installed
 
-# JOINED catalog
-
 ATTENTION_SUFFIXES = {"_flex_attn": "flex", "_flex": "flex", "_varlen_attn": "varlen", "_varlen": "varlen"}
 """v0.2 named the attention in the flavor; 0.3.0 passes it to the registry."""
 
@@ -110,13 +108,9 @@ def own_component(config: RunConfig, name: str) -> str:
     """Return the class of a component of job.base if it is the user's and overrides a method, and otherwise ""."""
     if not is_user_base(config.job.base):
         return ""
-    from torchtitan_diloco.titan.generate_catalog import overriding_class
+    from torchtitan_diloco.titan.generate_catalog import overriding_class  # slow: imports torch
 
     return overriding_class(config, name)
-
-
-# JOINED own_tokenizer
-# Decide what can be checked of a tokenizer class that job.base brings.
 
 
 def own_tokenizer(config: RunConfig) -> str:
@@ -137,7 +131,7 @@ def lacks_tokenizer_files(config: RunConfig) -> bool:
 
 
 def run_tokenizer_digest(config: RunConfig) -> str:
-    """Return what islands compare of the tokenizer. Errors as `tokenizer_folder`."""
-    return (
-        "that of job.base" if lacks_tokenizer_files(config) else tokenizer_digest(config.model.hf_assets_path)
-    )
+    """Return the digest by which islands compare their tokenizers. Errors as `tokenizer_folder`."""
+    if lacks_tokenizer_files(config):
+        return "that of job.base"
+    return tokenizer_digest(config.model.hf_assets_path)

@@ -1,4 +1,7 @@
-"""TorchTitan v0.2.2's TOML sections for watching a run: metrics, profiling, validation, debug (see ``titan.py``)."""
+"""The sections for watching a run: metrics, profiling, validation, debug, alerts and milestones.
+
+The first four are TorchTitan v0.2.2's (see ``titan.py``).
+"""
 
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -17,7 +20,8 @@ from torchtitan_diloco.config.schema.ranges import (
 from torchtitan_diloco.config.schema.titan import LoaderConfig
 from torchtitan_diloco.store.folder import IslandPaths
 
-# JOINED monitoring
+QUEUE_S = 86400.0
+STARTUP_S = 3600.0
 
 
 @dataclass(kw_only=True, slots=True)
@@ -122,12 +126,6 @@ class DebugConfig:
     """Make a weight NaN when the file `island-<id>/inject` appears, which `chaos` creates. Not in TorchTitan 0.2.2."""
 
 
-# JOINED alerts
-# The TOML section for pushed alerts.
-
-QUEUE_S, STARTUP_S = 86400.0, 3600.0
-
-
 @dataclass(kw_only=True, slots=True)
 class AlertsConfig:
     """[alerts]: where the hub or `run` sends alerts (docs/guides/monitoring.md#get-alerts); islands do not use it"""
@@ -153,10 +151,6 @@ class AlertsConfig:
     @property
     def has_receiver(self) -> bool:
         return bool(self.webhook_file or self.command)
-
-
-# JOINED milestones
-# The TOML section for milestones.
 
 
 @dataclass(kw_only=True, slots=True)

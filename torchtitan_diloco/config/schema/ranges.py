@@ -1,4 +1,8 @@
-"""The ranges that the schema's fields declare, as in ``interval: Annotated[int, AT_LEAST_1]``."""
+"""The ranges and markers that the schema's fields declare, as in ``seed: Annotated[int, AT_LEAST_0, Agreed(why)]``.
+
+The marker of a section applies to all of its keys. ``fields.declared`` collects the markers of one class. The names that
+TorchTitan 0.3 and torch accept for some settings are listed here, so that neither is imported; a test compares them.
+"""
 
 import json
 import re
@@ -15,9 +19,6 @@ from torchtitan_diloco.outer.samples.assignment import expand
 from torchtitan_diloco.util import units
 from torchtitan_diloco.util.units import epoch_seconds
 from torchtitan_diloco.util.versions import V04, V05
-
-# JOINED titan_names
-# Names that TorchTitan 0.3 and torch take for some settings, known without importing them; a test compares them.
 
 TABLE = Path(assets.__file__).parent / "torchtitan.json"
 """The catalog of models and config functions; see `catalog`."""
@@ -55,6 +56,23 @@ PIPELINE_SCHEDULES = (
 )
 """Schedule names of torch.distributed.pipelining (case-insensitive)."""
 
+LONGEST_S = 2_000_000
+"""About three weeks. Longer times overflow 32-bit millisecond counters in gloo and the Lighthouse."""
+
+MOST_WORKERS = 64
+
+PERCENTILES = 100
+"""The units of ``data.sources.share``."""
+SHARE_FORM = 'ranges of the percentiles 0 to 99, such as "0-40" or "90-99,0-14"'
+
+# The reasons that several keys give in their markers.
+ONE_MODEL = "islands exchange the parameters of one model"
+OF_THE_RUN = "it applies to the whole run"
+OF_THE_TABLE = "the [[islands]] table itself sets it"
+ONE_LIGHTHOUSE = "the islands of a run share one Lighthouse"
+SAME_UPDATE = "every island makes the same optimizer step"
+SAME_SHARDS = "rank r of every island holds the same shards"
+
 
 def text_models() -> tuple[str, ...]:
     """Names that model.name can have with the installed TorchTitan."""
@@ -71,12 +89,9 @@ def is_dataset(name: str) -> bool:
     return name.lower() in (*DATASETS, CHAT)
 
 
-def is_schedule(name: str) -> bool:
+def _is_schedule(name: str) -> bool:
     """Whether torch has this pipeline schedule."""
     return name.lower() in {schedule.lower() for schedule in PIPELINE_SCHEDULES}
-
-
-# JOINED ranges
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +138,24 @@ def _is_pattern(text: str) -> bool:
     return bool(text)
 
 
+def _is_address(text: str) -> bool:
+    try:
+        parts = urlsplit(text)
+        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:  # invalid port
+        return False
+
+
+def _names_a_user(address: str) -> bool:
+    """Whether the address has credentials, which would leak into logs."""
+    return "@" in urlsplit(address).netloc
+
+
+def _is_place(text: str) -> bool:
+    host, _, port = text.rpartition(":")
+    return bool(host) and port.isascii() and port.isdigit() and int(port) <= 65535
+
+
 def shards(ranges: str) -> list[int]:
     """Parse ``data.sources.present``; return [] if it is empty or invalid."""
     try:
@@ -131,12 +164,16 @@ def shards(ranges: str) -> list[int]:
         return []
 
 
+def is_share(ranges: str) -> bool:
+    """Whether the text has the `SHARE_FORM`."""
+    return max(shards(ranges), default=PERCENTILES) < PERCENTILES
+
+
 POSITIVE = Range(lambda v: v > 0, "greater than 0")
-LONGEST_S = 2_000_000
-"""About three weeks. Longer times overflow 32-bit millisecond counters in gloo and the Lighthouse."""
 SECONDS = Range(lambda v: 0 < v <= LONGEST_S, f"greater than 0 and at most {LONGEST_S}")
 WHOLE_SECONDS = Range(lambda v: 1 <= v <= LONGEST_S, f"from 1 to {LONGEST_S}")
-AT_LEAST_0, AT_LEAST_1 = at_least(0), at_least(1)
+AT_LEAST_0 = at_least(0)
+AT_LEAST_1 = at_least(1)
 SHARE = Range(lambda v: 0 <= v <= 1, "from 0 to 1")
 POSITIVE_SHARE = Range(lambda v: 0 < v <= 1, "greater than 0 and at most 1")
 OUTER_LR = Range(lambda v: 0 < v <= 100, "greater than 0 and at most 100")
@@ -156,37 +193,15 @@ FOLDER_NAME = Range(
     "a plain name, not a path, of at most 200 bytes, not blank and without control characters",
 )
 
-
-def _is_address(text: str) -> bool:
-    try:
-        parts = urlsplit(text)
-        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
-    except ValueError:  # invalid port
-        return False
-
-
-def _names_a_user(address: str) -> bool:
-    """Whether the address has credentials, which would leak into logs."""
-    return "@" in urlsplit(address).netloc
-
-
-def _is_place(text: str) -> bool:
-    host, _, port = text.rpartition(":")
-    return bool(host) and port.isascii() and port.isdigit() and int(port) <= 65535
-
-
 HTTP = Range(
     lambda v: not v or (_is_address(v) and not _names_a_user(v)),
     "an address such as http://host:port, with a port from 1 to 65535 and without user or password",
 )
-
 URLS = Range(
     lambda v: all(url and _is_address(url) and not _names_a_user(url) for url in v),
     "addresses such as http://host:port, with a port from 1 to 65535 and without user or password (the place of a secret is "
     "the file that transport.token_file names)",
 )
-
-MOST_WORKERS = 64
 
 EDITION = Range(lambda v: v in (1, 2), "1 or 2")
 FUNCTION_NAMES = Range(
@@ -194,7 +209,7 @@ FUNCTION_NAMES = Range(
     'names such as "my_module:my_function"',
 )
 TOKEN_COUNT = Range(lambda v: 1 <= v <= 10**15, "from 1 to 1e15")
-PIPELINE_SCHEDULE = Range(is_schedule, f"one of {', '.join(PIPELINE_SCHEDULES)}", PIPELINE_SCHEDULES)
+PIPELINE_SCHEDULE = Range(_is_schedule, f"one of {', '.join(PIPELINE_SCHEDULES)}", PIPELINE_SCHEDULES)
 SOURCE_WEIGHT = Range(lambda v: isinstance(v, str) or v >= 0, "at least 0")
 GATEWAYS = Range(lambda v: isinstance(v, str) or v >= 1, "at least 1")
 ONE_INTERFACE = Range(
@@ -224,22 +239,7 @@ SBATCH_OPTIONS = Range(
 )
 PATTERN = Range(_is_pattern, "a regular expression")
 SHARD_RANGES = Range(lambda v: not v or bool(shards(v)), 'ranges of shards such as "0-31,40", or "" for all')
-
-PERCENTILES = 100
-"""The units of ``data.sources.share``."""
-SHARE_FORM = 'ranges of the percentiles 0 to 99, such as "0-40" or "90-99,0-14"'
-
-
-def is_share(ranges: str) -> bool:
-    return max(shards(ranges), default=PERCENTILES) < PERCENTILES
-
-
 CORPUS_SHARE = Range(lambda v: not v or is_share(v), SHARE_FORM)
-
-# JOINED markers
-# What a field of the schema may declare beside its range, as in ``seed: Annotated[int, AT_LEAST_0, Agreed(why)]``.
-#
-# The marker of a section applies to all of its keys. ``fields.declared`` collects the markers of one class.
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,10 +285,3 @@ class OfRule:
 
 KEPT = Kept()
 PER_ISLAND = PerIsland()
-
-ONE_MODEL = "islands exchange the parameters of one model"
-OF_THE_RUN = "it applies to the whole run"
-OF_THE_TABLE = "the [[islands]] table itself sets it"
-ONE_LIGHTHOUSE = "the islands of a run share one Lighthouse"
-SAME_UPDATE = "every island makes the same optimizer step"
-SAME_SHARDS = "rank r of every island holds the same shards"

@@ -1,4 +1,4 @@
-"""The subsections of [semi_sync] that define the outer step: optimizer, merge rule and codec."""
+"""The subsections of [semi_sync]: the outer optimizer, merge rule and codec, the options of two methods, and the guard."""
 
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
@@ -22,8 +22,6 @@ from torchtitan_diloco.config.schema.ranges import (
 from torchtitan_diloco.outer.optim.schedule import FADE
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.registry import MERGE, OUTER, WIRE
-
-# JOINED semi_sync
 
 
 @dataclass(kw_only=True, slots=True)
@@ -108,16 +106,6 @@ class OptimizerStateConfig:
         return {name: period for name, period in periods.items() if period}
 
 
-def merge_weight(merge: MergeConfig, outer: OuterConfig) -> Weight:
-    """Return how deltas are weighted. The adaptive outer step has weights of its own."""
-    return "adaptive" if outer.adaptive else merge.weight
-
-
-def is_plain_mean(merge: MergeConfig, moments: OptimizerStateConfig) -> bool:
-    """Whether slots compute only the mean of the deltas, which needs no tensor names or shapes."""
-    return merge.method == "mean" and not (merge.rules or merge.consensus or moments.periods)
-
-
 @dataclass(kw_only=True, slots=True)
 class CodecConfig:
     """[semi_sync.codec]: how deltas are encoded"""
@@ -146,13 +134,9 @@ class CodecConfig:
 
     @property
     def has_result_feedback(self) -> bool:
-        """Whether whoever encodes the merged delta keeps a residual."""
+        """Whether the hub or island that encodes the merged delta keeps a residual."""
         wanted = self.error_feedback if self.result_feedback is None else self.result_feedback
         return wanted and self.result_wire not in ("exact", "fp32")
-
-
-# JOINED decoupled
-# The [semi_sync.decoupled] section.
 
 
 @dataclass(kw_only=True, slots=True)
@@ -176,10 +160,6 @@ class DecoupledConfig:
     def discount(self, staleness: int) -> float:
         """Return the share of its weight that a delta keeps if it is this many versions old."""
         return 1 / (1 + self.staleness_discount * staleness)
-
-
-# JOINED gossip
-# The [semi_sync.gossip] section.
 
 
 @dataclass(kw_only=True, slots=True)
@@ -209,10 +189,6 @@ class GossipConfig:
         return self.mix2 == "adaptive" or self.mix2_subset == "auto"
 
 
-# JOINED guard
-# The [semi_sync.guard] section.
-
-
 @dataclass(kw_only=True, slots=True)
 class GuardConfig:
     """[semi_sync.guard]: the tests of this island's loss and of its deltas' norms; islands may differ in it"""
@@ -235,3 +211,13 @@ class GuardConfig:
     @property
     def judges_loss(self) -> bool:
         return self.mode != "off" and self.loss_rise > 0
+
+
+def merge_weight(merge: MergeConfig, outer: OuterConfig) -> Weight:
+    """Return how deltas are weighted. The adaptive outer step has weights of its own."""
+    return "adaptive" if outer.adaptive else merge.weight
+
+
+def is_plain_mean(merge: MergeConfig, moments: OptimizerStateConfig) -> bool:
+    """Whether slots compute only the mean of the deltas, which needs no tensor names or shapes."""
+    return merge.method == "mean" and not (merge.rules or merge.consensus or moments.periods)

@@ -1,4 +1,4 @@
-"""TorchTitan v0.2.2's TOML sections, with that version's names and defaults.
+"""TorchTitan v0.2.2's TOML sections, with that version's names and defaults, and the model's `Shape` that [model] sets.
 
 A section lists the keys that TorchTitan 0.3.0 can still honour (``titan/translate.py`` maps them); what it cannot
 is in ``config/parsing/titan_02.py``. Where a default differs from v0.2.2's, the docstring of the field says so and why.
@@ -35,7 +35,20 @@ from torchtitan_diloco.config.schema.ranges import (
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import IslandPaths
 
-# JOINED titan
+Count = NewType("Count", int)
+"""An integer that may be written with an exponent, which makes it a float in TOML, or as a string such as "250B"."""
+
+FAMILIES = ("llama3", "qwen3")
+"""Models that a `Shape` describes completely."""
+
+SHAPE_KEYS = (
+    "dim", "n_heads", "n_kv_heads", "head_dim", "ffn_dim", "rope_theta", "rope_scaling", "norm_eps", "max_seq_len",
+    "tie_embeddings",
+)  # fmt: skip
+"""Keys of [model] that define a custom shape. ``n_layers`` and ``vocab_size`` apply to any model."""
+
+FLEX_HEAD_DIM = 16
+"""The smallest head that PyTorch 2.14 compiles FlexAttention for."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -146,10 +159,6 @@ class LoaderConfig:
     """Copy batches to pinned memory."""
     prefetch_factor: Annotated[int | None, AT_LEAST_1] = None
     """Batches loaded ahead by each worker; needs num_workers > 0."""
-
-
-Count = NewType("Count", int)
-"""An integer that may be written with an exponent, which makes it a float in TOML, or as a string such as "250B"."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -441,10 +450,6 @@ class CommConfig:
     """"fake_backend" and "local_tensor" are for dry runs; "torchcomms" is new in TorchTitan 0.3."""
 
 
-# JOINED quantize
-# TorchTitan v0.2.2's [quantize] tables: the options of the low-precision formats that ``model.converters`` names.
-
-
 @dataclass(kw_only=True, slots=True)
 class Float8LinearConfig:
     """[quantize.linear.float8]"""
@@ -503,25 +508,12 @@ class QuantizeConfig:
     """Experts."""
 
 
-# JOINED shape
-# A decoder's architecture as plain numbers, and how [model] changes it.
-
-FAMILIES = ("llama3", "qwen3")
-"""Models that a `Shape` describes completely."""
-
-SHAPE_KEYS = (
-    "dim", "n_heads", "n_kv_heads", "head_dim", "ffn_dim", "rope_theta", "rope_scaling", "norm_eps", "max_seq_len",
-    "tie_embeddings",
-)  # fmt: skip
-"""Keys of [model] that define a custom shape. ``n_layers`` and ``vocab_size`` apply to any model."""
-
-FLEX_HEAD_DIM = 16
-"""The smallest head that PyTorch 2.14 compiles FlexAttention for."""
-
-
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Shape:
-    """Fields are named as in [model]. ``name`` is "" outside `FAMILIES`, where only the first few fields are known."""
+    """A decoder's architecture as plain numbers, named as in [model].
+
+    ``name`` is "" outside `FAMILIES`, where only the first few fields are known.
+    """
 
     name: str = ""
     dim: int

@@ -6,13 +6,14 @@ from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import METHODS
+from torchtitan_diloco.config.validation.errors import Broken
 from torchtitan_diloco.config.validation.timeouts import is_queued
 from torchtitan_diloco.errors import Finding
 
 COOLDOWN = "training.cooldown_tokens"
 
 
-def broken_budget(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+def broken_budget(config: RunConfig) -> Iterator[Broken]:
     """Yield (keys, message) for each violated rule."""
     for key in ("training.tokens", COOLDOWN):
         if get(config, key) is not None and not config.semi_sync.traits.token_budget:

@@ -16,6 +16,9 @@ DEFAULTS = (DEFAULT, DEFAULT_OF_RUN, DEFAULT_OF_EDITION)
 """The origins of the values that nobody has set."""
 MAX_PROBLEMS = 50
 
+Broken = tuple[tuple[str, ...], str]
+"""A violated rule: its keys, with the one to blame first, and the message."""
+
 
 def without_secrets(text: str) -> str:
     """Redact the user and password of each URL, because error messages are logged."""

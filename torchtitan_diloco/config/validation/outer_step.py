@@ -1,4 +1,4 @@
-"""Errors, warnings and notes for merge rules, outer optimizers and moment averaging."""
+"""Errors, warnings and notes for the outer step: its optimizer, merge rules, moment averaging and codec."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -8,17 +8,15 @@ from torchtitan_diloco.config.schema.fields import declared, get
 from torchtitan_diloco.config.schema.ranges import OfRule
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.semi_sync import MergeConfig, OuterConfig, is_plain_mean
+from torchtitan_diloco.config.validation.errors import Broken
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.optim.registry import OPTIONAL_KEYS, readers_of
 from torchtitan_diloco.outer.optim.schedule import SETTING as ADAPTIVE
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED, WIRE_SETTINGS
 from torchtitan_diloco.outer.sparsity import CHUNK, MULTIPLE, kept_per_chunk
 
-# JOINED outer_step
-
 LARGE_FOR_ISO_C = 5e8
 """Parameter count from which ``validate`` warns about Iso-C on a CPU."""
-
 
 _SET_BY_ADAPTIVE = {
     "semi_sync.outer.nesterov": "needs Nesterov momentum",
@@ -26,13 +24,18 @@ _SET_BY_ADAPTIVE = {
 }
 """The keys that must keep their defaults under the adaptive outer step, with the reasons."""
 
+SPARSE = tuple(MULTIPLE)
 
-def _rules(config: RunConfig) -> set[str]:
+ALL_GATHER_ISLANDS = 4
+"""Most islands that send each other whole payloads over gloo, as in `outer.merge.merger`."""
+
+
+def _merge_rules(config: RunConfig) -> set[str]:
     merge = config.semi_sync.merge
     return {merge.method, *(group.method for group in merge.rules)}
 
 
-def _broken_adaptive(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+def _broken_adaptive(config: RunConfig) -> Iterator[Broken]:
     sync = config.semi_sync
     if not sync.outer.adaptive or sync.traits.standalone or sync.traits.gossip:  # gossip lists its own keys
         return
@@ -65,14 +68,16 @@ def _unread_keys(config: RunConfig) -> Iterator[tuple[str, str]]:
             yield key, " or ".join(f'"{name}"' for name in readers_of(key))
 
 
-def _broken_plugin(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+def _broken_plugin(config: RunConfig) -> Iterator[Broken]:
     outer = config.semi_sync.outer
-    for key, readers in () if outer.name in SHIPPED[OUTER] else _unread_keys(config):
+    if outer.name in SHIPPED[OUTER]:
+        return
+    for key, readers in _unread_keys(config):
         remedy = f"set semi_sync.outer.options.{key} instead" if key in outer.options else "remove it"
         yield (f"semi_sync.outer.{key}", OUTER), f'is read only by {readers}, not by "{outer.name}"; {remedy}'
 
 
-def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+def broken_merging(config: RunConfig) -> Iterator[Broken]:
     """Yield (keys, message) for each setting that the method cannot apply."""
     sync = config.semi_sync
     if config.island.buffers == "average" and not (sync.traits.averages_buffers or sync.traits.standalone):
@@ -100,7 +105,7 @@ def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
     if sync.traits.per_step:
         keys += [f"merge.{name}" for name in ("rules", "consensus") if getattr(sync.merge, name)]
         why = "averages gradients in every step"
-    elif "fisher" in _rules(config):
+    elif "fisher" in _merge_rules(config):
         keys.append("merge.method" if sync.merge.method == "fisher" else "merge.rules")
     for key in keys:
         yield (
@@ -111,7 +116,9 @@ def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
 
 def merging_notes(config: RunConfig) -> Iterator[Finding]:
     """Yield notes on settings that have no effect or are likely to diverge."""
-    sync, rules, defaults = config.semi_sync, _rules(config), RunConfig()
+    sync = config.semi_sync
+    rules = _merge_rules(config)
+    defaults = RunConfig()
     if sync.traits.standalone:
         return
     remedy = "use that too, or remove this key"
@@ -134,18 +141,16 @@ def merging_notes(config: RunConfig) -> Iterator[Finding]:
         if not used and get(config, key) != get(defaults, key):
             yield Finding(f"{key}: has no effect without {needed}", remedy)
     if sync.outer.name == "adamw" and sync.outer.lr > 0.1 and sync.outer.eps < 0.01:
-        yield (
-            Finding(
-                f'semi_sync.outer.lr = {sync.outer.lr:g}: "adamw" moves every parameter by about this much per round, so '
-                "training is likely to diverge",
-                "start from a small multiple of optimizer.lr",
-            )
+        yield Finding(
+            f'semi_sync.outer.lr = {sync.outer.lr:g}: "adamw" moves every parameter by about this much per round, so '
+            "training is likely to diverge",
+            "start from a small multiple of optimizer.lr",
         )
 
 
 def merging_warnings(config: RunConfig, parameters: float) -> Iterator[Finding]:
     """Warn if Iso-C would run on a CPU for a model with this many parameters."""
-    if "iso_c" not in _rules(config) or parameters < LARGE_FOR_ISO_C:
+    if "iso_c" not in _merge_rules(config) or parameters < LARGE_FOR_ISO_C:
         return
     cost = f'semi_sync.merge: "iso_c" computes an SVD of each matrix of this {parameters / 1e9:g}B model in every round'
     if config.semi_sync.merge.device == "cpu":
@@ -159,28 +164,19 @@ def merging_warnings(config: RunConfig, parameters: float) -> Iterator[Finding]:
         )
 
 
-# JOINED codec
-# Errors and notes for the codec, error feedback and the encoding of the merged delta.
-
-SPARSE = tuple(MULTIPLE)
-
-ALL_GATHER_ISLANDS = 4
-"""Most islands that send each other whole payloads over gloo, as in `outer.merge.merger`."""
-
-
-def merges_by_tensor(sync: SemiSyncConfig) -> bool:
+def _merges_by_tensor(sync: SemiSyncConfig) -> bool:
     return not is_plain_mean(sync.merge, sync.optimizer_state)
 
 
 def has_owners(sync: SemiSyncConfig) -> bool:
     """Return whether, over gloo, each island merges one slice for all."""
-    return merges_by_tensor(sync) or (sync.num_islands > ALL_GATHER_ISLANDS and sync.codec.result != "exact")
+    return _merges_by_tensor(sync) or (sync.num_islands > ALL_GATHER_ISLANDS and sync.codec.result != "exact")
 
 
-def broken_codec(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield (keys, message) for each setting that cannot be applied."""
+def broken_codec(config: RunConfig) -> Iterator[Broken]:
+    """Yield (keys, message) for each codec setting that cannot be applied."""
     sync = config.semi_sync
-    if sync.traits.shared_anchor and sync.codec.result == "exact" and merges_by_tensor(sync):
+    if sync.traits.shared_anchor and sync.codec.result == "exact" and _merges_by_tensor(sync):
         yield (
             ("semi_sync.codec.result",),
             '("exact") supports only the plain mean, without semi_sync.merge.rules, consensus or moment averaging; '
@@ -190,13 +186,14 @@ def broken_codec(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
 
 
 def codec_notes(config: RunConfig) -> Iterator[Finding]:
-    """Yield notes on settings that have no effect, or that lose most of a sparse delta."""
-    sync, codec = config.semi_sync, config.semi_sync.codec
+    """Yield notes on codec settings that have no effect, or that lose most of a sparse delta."""
+    sync = config.semi_sync
+    codec = config.semi_sync.codec
     if not sync.traits.has_slots:
         return
     wire = f'semi_sync.codec.wire = "{codec.wire}"'
     has_result = (
-        config.transport.traits.uses_hub or merges_by_tensor(sync) or sync.num_islands > ALL_GATHER_ISLANDS
+        config.transport.traits.uses_hub or _merges_by_tensor(sync) or sync.num_islands > ALL_GATHER_ISLANDS
     )
     result = codec.result_wire if has_result else "exact"
     if codec.error_feedback and codec.wire == "fp32" and result in ("exact", "fp32"):
@@ -210,7 +207,8 @@ def codec_notes(config: RunConfig) -> Iterator[Finding]:
         why = "does not round" if codec.wire == "fp32" else "always takes the nearest level"
         yield Finding(f"semi_sync.codec.rounding: has no effect with {wire}, which {why}", "remove it")
     if codec.density and codec.wire in SPARSE:
-        sent, steps = kept_per_chunk(codec.wire, codec.density) / CHUNK, CHUNK // MULTIPLE[codec.wire]
+        sent = kept_per_chunk(codec.wire, codec.density) / CHUNK
+        steps = CHUNK // MULTIPLE[codec.wire]
         if abs(sent / codec.density - 1) > 0.1:
             yield Finding(
                 f"semi_sync.codec.density: {wire} rounds {codec.density:g} to {sent:.3g}, a multiple of 1/{steps}",
@@ -222,22 +220,18 @@ def codec_notes(config: RunConfig) -> Iterator[Finding]:
             "remove it",
         )
     if not has_result and codec.result not in ("wire", "exact"):
-        yield (
-            Finding(
-                f"semi_sync.codec.result: has no effect with up to {ALL_GATHER_ISLANDS} islands and no hub, where each "
-                "computes the exact mean",
-                "remove it",
-            )
+        yield Finding(
+            f"semi_sync.codec.result: has no effect with up to {ALL_GATHER_ISLANDS} islands and no hub, where each "
+            "computes the exact mean",
+            "remove it",
         )
     if codec.result_feedback and result in ("exact", "fp32"):
         yield Finding(
             "semi_sync.codec.result_feedback: has no effect, because the merged delta is exact", "remove it"
         )
     if result in SPARSE and sync.num_islands > 1:
-        remedy = "int8" if merges_by_tensor(sync) else "exact"
-        yield (
-            Finding(
-                f"{wire} cuts the merged delta to the density of one island's delta",
-                f'semi_sync.codec.result = "{remedy}" keeps the entries of all islands',
-            )
+        remedy = "int8" if _merges_by_tensor(sync) else "exact"
+        yield Finding(
+            f"{wire} cuts the merged delta to the density of one island's delta",
+            f'semi_sync.codec.result = "{remedy}" keeps the entries of all islands',
         )

@@ -12,6 +12,7 @@ from torchtitan_diloco.config.schema.ranges import CHAT, DATASETS, is_dataset, i
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.budget import broken_budget
+from torchtitan_diloco.config.validation.errors import Broken
 from torchtitan_diloco.config.validation.methods import (
     broken_decoupled,
     broken_gateways,
@@ -473,7 +474,7 @@ RULES: tuple[Rule, ...] = (
 )
 
 
-def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[tuple[tuple[str, ...], str]]:
+def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[Broken]:
     """(keys, message) for each rule that does not hold; the message says what to change.
 
     Rules about a value outside its own range are left out: they may not even be computable.

@@ -1,4 +1,4 @@
-"""Remarks on how a run starts, and on the timeouts after which its islands give up."""
+"""Describe how long the islands of a run wait for one another and for the hub, at its start and during training."""
 
 from collections.abc import Container, Iterator, Sequence
 
@@ -6,9 +6,6 @@ from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.history.membership import founder_of
-
-# JOINED config_timeouts
-# Describe the timeouts that apply to a run.
 
 OFFLINE_S = 7200.0
 """Default of ``island.offline_timeout_s`` over HTTP."""
@@ -38,6 +35,11 @@ def commits_among_peers(config: RunConfig) -> bool:
     return config.transport.traits.peer_to_peer and config.semi_sync.traits.shared_anchor
 
 
+def is_queued(config: RunConfig) -> bool:
+    """Return whether the settings describe Slurm jobs."""
+    return bool(config.slurm.nodes or config.slurm.time or any(each.site for each in config.islands))
+
+
 def join_timeout_setting(written: Container[str]) -> str:
     """Return the setting from which `lighthouse FILE` takes its join timeout, given the keys that the user has set.
 
@@ -51,7 +53,8 @@ def timeouts(config: RunConfig) -> Iterator[str]:
     """Yield one line per applicable timeout."""
     if config.semi_sync.traits.standalone:
         return
-    for setting, bounds in ((_GLOO if config.transport.traits.peer_to_peer else _HUB) | _ALL).items():
+    of_transport = _GLOO if config.transport.traits.peer_to_peer else _HUB
+    for setting, bounds in (of_transport | _ALL).items():
         bounds_peers = setting == "island.unmerged_timeout_s" and commits_among_peers(config)
         if setting not in HUB_ONLY or config.transport.traits.uses_hub or bounds_peers:
             yield f"{setting} = {_in_effect(config, setting)}: {bounds}"
@@ -73,15 +76,8 @@ def stuck_limit_s(stuck_after_s: float, train_timeout_s: float) -> float:
     return stuck_after_s and max(stuck_after_s, 2 * train_timeout_s)
 
 
-# JOINED timeouts
-
-
-def is_queued(config: RunConfig) -> bool:
-    """Return whether the settings describe Slurm jobs."""
-    return bool(config.slurm.nodes or config.slurm.time or any(each.site for each in config.islands))
-
-
 def membership_notes(config: RunConfig) -> Iterator[Finding]:
+    """Yield notes on the settings that decide how a run is bootstrapped, and when an island gives up."""
     sync = config.semi_sync
     hub_keeps_history = config.transport.traits.uses_hub and sync.traits.shared_anchor
     if config.island.found_after_s is not None and not hub_keeps_history:
@@ -102,14 +98,12 @@ def membership_notes(config: RunConfig) -> Iterator[Finding]:
             "remove it",
         )
     if sync.found == "any" and sync.num_islands > 1 and not hub_keeps_history:
-        yield (
-            Finding(
-                'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone, '
-                "unless an absent island is known to be ahead; if islands still end up training separately, only the "
-                "longer history is kept",
-                'use "wait_all" to rule that out',
-                severity="note",
-            )
+        yield Finding(
+            'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone, '
+            "unless an absent island is known to be ahead; if islands still end up training separately, only the "
+            "longer history is kept",
+            'use "wait_all" to rule that out',
+            severity="note",
         )
     if sync.traits.standalone or not config.transport.traits.uses_hub:
         yield from (
@@ -119,33 +113,6 @@ def membership_notes(config: RunConfig) -> Iterator[Finding]:
         )
     elif config.island.unmerged_timeout_s and sync.traits.gossip:
         yield Finding("island.unmerged_timeout_s: has no effect with gossip", "set island.offline_timeout_s")
-
-
-def founder_notes(config: RunConfig, weights_at: Sequence[int]) -> Iterator[Finding]:
-    """Say which island starts a warm start over gloo, if that is not ``lighthouse.first_island``."""
-    first = config.lighthouse.first_island
-    if commits_among_peers(config) and (founder := founder_of(first, weights_at)) != first:
-        yield Finding(
-            f"lighthouse.first_island: island {first} has no checkpoint.initial_load_path, so a new run waits for "
-            f"island {founder} instead",
-            severity="note",
-        )
-
-
-def quorum_notes(config: RunConfig, written: Container[str]) -> Iterator[Finding]:
-    """Warn of rare quorum requests. They are no error, because a flag may give the Lighthouse a longer timeout."""
-    sync = config.semi_sync
-    if not config.transport.traits.peer_to_peer or not sync.traits.has_slots or sync.num_islands == 1:
-        return
-    # Without an address, `run` starts the Lighthouse.
-    timeout = join_timeout_setting(written) if config.lighthouse.address else "lighthouse.join_timeout_s"
-    interval_s = config.lighthouse.quorum_interval_s
-    if interval_s >= get(config, timeout):
-        yield Finding(
-            f"lighthouse.quorum_interval_s ({interval_s:g} s) is not below {timeout} ({get(config, timeout):g} s), "
-            "so a quorum can lack live islands, and the run may never start",
-            "lower the interval or raise the timeout",
-        )
 
 
 def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
@@ -170,10 +137,38 @@ def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
             "semi_sync.found: has no effect with lighthouse.first_island, except under `run`", "remove it"
         )
     elif sync.found == "any":
-        yield (
-            Finding(
-                'semi_sync.found = "any": if the Lighthouse loses its marks, an island that has never joined can start a '
-                "second model while the others are queued, and only the longer history is kept",
-                "set lighthouse.first_island instead",
-            )
+        yield Finding(
+            'semi_sync.found = "any": if the Lighthouse loses its marks, an island that has never joined can start a '
+            "second model while the others are queued, and only the longer history is kept",
+            "set lighthouse.first_island instead",
+        )
+
+
+def founder_notes(config: RunConfig, weights_at: Sequence[int]) -> Iterator[Finding]:
+    """Name the island that bootstraps a warm start over gloo, if that is not ``lighthouse.first_island``."""
+    first = config.lighthouse.first_island
+    if not commits_among_peers(config):
+        return
+    initial_member = founder_of(first, weights_at)
+    if initial_member != first:
+        yield Finding(
+            f"lighthouse.first_island: island {first} has no checkpoint.initial_load_path, so a new run waits for "
+            f"island {initial_member} instead",
+            severity="note",
+        )
+
+
+def quorum_notes(config: RunConfig, written: Container[str]) -> Iterator[Finding]:
+    """Warn of rare quorum requests. They are no error, because a flag may give the Lighthouse a longer timeout."""
+    sync = config.semi_sync
+    if not config.transport.traits.peer_to_peer or not sync.traits.has_slots or sync.num_islands == 1:
+        return
+    # Without an address, `run` starts the Lighthouse.
+    timeout = join_timeout_setting(written) if config.lighthouse.address else "lighthouse.join_timeout_s"
+    interval_s = config.lighthouse.quorum_interval_s
+    if interval_s >= get(config, timeout):
+        yield Finding(
+            f"lighthouse.quorum_interval_s ({interval_s:g} s) is not below {timeout} ({get(config, timeout):g} s), "
+            "so a quorum can lack live islands, and the run may never start",
+            "lower the interval or raise the timeout",
         )

@@ -1,4 +1,8 @@
-"""Settings that TorchTitan 0.3 supports and later versions do not."""
+"""Check an island's settings against what its trainer supports.
+
+Later versions of TorchTitan lack some settings of 0.3, some optimizers have no Adam moments, and some settings rule out
+CUDA graphs.
+"""
 
 import json
 import re
@@ -8,10 +12,9 @@ from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.ranges import TRANSFORMERS, is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.errors import Broken
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.versions import INSTALL_05, V04, V05, needs_03, require_supported_pair
-
-# JOINED titan
 
 _REMOVED_VALUES = {
     "activation_checkpoint.mode": ("memory_budget",),
@@ -33,15 +36,17 @@ _REMOVED_KEYS = (
 def require_supported(config: RunConfig) -> None:
     """Raise UserError, with a line per setting, if the installed TorchTitan cannot train this island."""
     require_supported_pair()
-    if V04 and (
-        problems := [*removed_models(config), *removed_settings(config), *unsupported_layouts(config)]
-    ):
+    if not V04:
+        return
+    problems = [*removed_models(config), *_removed_settings(config), *_unsupported_layouts(config)]
+    if problems:
         raise UserError("\n".join(problems))
 
 
 def removed_models(config: RunConfig) -> Iterator[str]:
     """Yield a message for each setting that names a model which 0.4 cannot build."""
-    base, model = config.job.base, config.model
+    base = config.job.base
+    model = config.model
     if not is_user_base(base) and re.search("float8|minimal_async_ep|non_fused_qkv", base):
         yield needs_03(f'job.base = "{base}"', "choose another")
     elif model.flavor.startswith("debugmodel_non_fused_qkv"):
@@ -53,34 +58,38 @@ def removed_models(config: RunConfig) -> Iterator[str]:
             yield needs_03(f'model.converters = ["{converter}"]', "remove it")
 
 
-def removed_settings(config: RunConfig) -> Iterator[str]:
+def _removed_settings(config: RunConfig) -> Iterator[str]:
     """Yield a message for each other setting that 0.4 cannot honour."""
     if config.model.name == TRANSFORMERS and config.compile.enable:
         yield needs_03("compile.enable with a model of transformers", "set it to false")
-    default, p = RunConfig(), config.parallelism
+    default = RunConfig()
+    degrees = config.parallelism
     loaders = {
         "training.dataloader.": not config.data.sources,
         "validation.dataloader.": config.validation.enable,
     }
     removed = (*_REMOVED_KEYS, *(prefix for prefix, used in loaders.items() if used))
     for key in keys():
-        value, usual = get(config, key), get(default, key)
+        value = get(config, key)
+        usual = get(default, key)
         if value in _REMOVED_VALUES.get(key, ()) or (key.startswith(removed) and value != usual):
             remedy = "remove it" if usual is None else f"set it to {json.dumps(usual)}"
             yield needs_03(f"{key} = {json.dumps(value)}", remedy)
-    if (backend := p.expert_parallel_comm_backend) in (
-        "deepep",
-        "hybridep",
-    ) and p.expert_parallel_degree == 1:
+    backend = degrees.expert_parallel_comm_backend
+    if backend in ("deepep", "hybridep") and degrees.expert_parallel_degree == 1:
         yield needs_03(
             f'parallelism.expert_parallel_comm_backend = "{backend}" with expert_parallel_degree = 1',
             'raise the degree or set it to "standard"',
         )
     shape = flavor_shape(config.model.name, config.model.flavor)
-    if shape and shape.experts and p.expert_parallel_degree < p.tensor_parallel_degree:
+    if shape and shape.experts and degrees.expert_parallel_degree < degrees.tensor_parallel_degree:
         yield needs_03("parallelism.expert_parallel_degree below tensor_parallel_degree", "raise it")
     training = config.training
-    if V05 and training.enable_cpu_offload and p.tensor_parallel_degree * p.context_parallel_degree > 1:
+    if (
+        V05
+        and training.enable_cpu_offload
+        and degrees.tensor_parallel_degree * degrees.context_parallel_degree > 1
+    ):
         yield needs_03("training.enable_cpu_offload with tensor or context parallelism", "set it to false")
     if V05 and (training.dtype, training.mixed_precision_param) == ("bfloat16", "float32"):
         yield needs_03(
@@ -89,22 +98,20 @@ def removed_settings(config: RunConfig) -> Iterator[str]:
         )
 
 
-def unsupported_layouts(config: RunConfig) -> Iterator[str]:
+def _unsupported_layouts(config: RunConfig) -> Iterator[str]:
     """Yield a message for each parallelism that TorchTitan 0.4 lacks for this model."""
     for name in ("pipeline_parallel_degree", "context_parallel_degree"):
         if config.model.name == "deepseek_v4" and getattr(config.parallelism, name) > 1:
             yield f'parallelism.{name}: TorchTitan does not support it for "deepseek_v4"; set it to 1'
 
 
-# JOINED model
-# Check the settings that depend on the inner optimizer.
-
-
-def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+def broken_muon(config: RunConfig) -> Iterator[Broken]:
     """Yield (keys, message) for each setting that Muon, or an optimizer of job.base, does not support."""
-    if (name := config.optimizer.name) in ("Adam", "AdamW"):
+    name = config.optimizer.name
+    if name in ("Adam", "AdamW"):
         return
-    sync, moments = config.semi_sync, "has no Adam moments"
+    sync = config.semi_sync
+    moments = "has no Adam moments"
     conflicts = {
         "semi_sync.merge.method": (sync.merge.method == "fisher", moments),
         "semi_sync.merge.rules": (any(group.method == "fisher" for group in sync.merge.rules), moments),
@@ -119,12 +126,8 @@ def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
             )
 
 
-# JOINED cuda_graphs
-# The settings with which an island runs without CUDA graphs, although its file or its job.base asks for them.
-
-
 def graphs_off_note(config: RunConfig) -> str:
-    """Return a note that names those settings, or "" if training.disable_cuda_graphs applies as it is."""
+    """Return a note on the settings that turn CUDA graphs off although the file or job.base asks for them, or ""."""
     obstacles = {
         # A replay would not call the hooks that average the gradients.
         'semi_sync.method = "sync"': config.semi_sync.traits.per_step,

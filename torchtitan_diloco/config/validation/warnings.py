@@ -1,7 +1,7 @@
-"""Remarks on a valid configuration: settings that do not do what one might think."""
+"""Warnings and notes on a valid configuration: settings that have no effect, or not the one that a user may expect."""
 
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 from torchtitan_diloco.config.parsing.reader import island_configs
@@ -19,8 +19,317 @@ from torchtitan_diloco.config.validation.timeouts import membership_notes, quoru
 from torchtitan_diloco.config.validation.titan import graphs_off_note
 from torchtitan_diloco.errors import Finding
 
-# JOINED idle_switches
-# Warn of a boolean key that the user has changed, although the rest of the file leaves it nothing to act on.
+_MODEL_OF_BASE = ("model.name", "model.flavor", "parallelism.expert_parallel_comm_backend")
+
+_WITHOUT_EXCHANGE = (
+    "semi_sync.guard.skip_bad_steps",
+    "semi_sync.method",
+    "semi_sync.num_islands",
+    "semi_sync.outer.",  # one warning covers this table
+)
+
+_OUTER_IS_NOT_USED = {
+    "none": "the islands exchange nothing",
+    "sync": "there is no outer optimizer",
+    "local_sgd": "the islands' parameters are replaced by their mean",
+}
+
+_USELESS: tuple[tuple[str, tuple[str, ...], Callable[..., bool], str], ...] = (
+    (
+        "semi_sync.outer.min_lr_factor",
+        ("semi_sync.outer.schedule",),
+        lambda factor, schedule: schedule == "constant",
+        '{0}: has no effect with semi_sync.outer.schedule = "{1}"',
+    ),
+    (
+        "semi_sync.fragment_by",
+        ("semi_sync.module_fqns_per_fragment",),
+        lambda by, lists: bool(lists),
+        "{0}: has no effect with semi_sync.module_fqns_per_fragment, which defines the fragments",
+    ),
+)
+"""(key, others, when it has no effect, the note)."""
+
+_OF_ITS_LOADER = (
+    "training.dataset",
+    "training.dataset_path",
+    *(key for key in keys() if key.startswith("training.dataloader.")),
+)
+
+# These settings raised a small model's held-out loss (benchmarks/figures.md).
+HARMFUL_MOMENTUM = ((5, 0.8), (20, 0.9))
+"""Pairs of a sync interval and the lowest outer momentum that was harmful at it, with two islands."""
+
+STUDIED_LR = 0.7
+"""The outer learning rate of those measurements."""
+
+HARMFUL_AT_LOW_LR = (20, 0.9)
+"""The pair that was also harmful at rates down to 0.2, with the mean and with RDA. A lower rate does not compensate."""
+
+GOSSIP_MOMENTUM = 0.8
+"""The outer momentum at which that rate was harmful to gossip without Mix2."""
+
+ADAPTIVE_MOMENTUM = 0.7
+"""Above this, three equal islands have a momentum of more than 0.9 under the adaptive outer step."""
+
+LONG_INTERVAL = 60
+"""The sync interval at which three unequal islands were no faster than the fastest one alone."""
+
+NOT_HELD_OUT = "so its loss is not a held-out loss"
+HOLD_OUT = "use a separate corpus, or data.held_out"
+
+
+def notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding]:
+    """Return the warnings and notes for a configuration; ``origins`` as in `Resolved`."""
+    return [*setting_notes(config, origins), *_held_out_warnings(config), *budget_warnings(config)]
+
+
+def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding]:
+    """Return those `notes` that follow from one island's settings alone."""
+    written = written_keys(config, origins)
+    return [
+        *_training_notes(config, origins),
+        *_loader_notes(config, written),
+        *_base_notes(config),
+        *_unused_outer_notes(config, origins),
+        *_graph_notes(config),
+        *_method_notes(config, origins),
+        *membership_notes(config),
+        *quorum_notes(config, written),
+        *_monitoring_notes(config, origins),
+        *_idle_switches(config, written),
+        *_expert_notes(config),
+        *merging_notes(config),
+        *_pace_notes(config, origins),
+        *codec_notes(config),
+        *_tuning_notes(config.semi_sync),
+        *interval_notes(config),
+        *_checkpoint_notes(config),
+    ]
+
+
+def _training_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Finding]:
+    if config.training.dtype == "bfloat16":
+        yield Finding(
+            'training.dtype = "bfloat16": updates that are small relative to a weight are rounded away, and the '
+            "weights of norm layers may never change",
+            '"float32" with training.mixed_precision_param = "bfloat16" '
+            "computes as fast and keeps those updates",
+        )
+    if config.training.tokens and origins["training.steps"] == COMMAND_LINE != origins["training.tokens"]:
+        yield Finding(
+            f"training.steps only sets the learning-rate schedule, and the run ends after training.tokens "
+            f"({config.training.tokens:,})",
+            f"for a run of {config.training.steps} steps, add --training.tokens none",
+        )
+    total = config.lr_scheduler.total_steps or config.training.steps
+    if config.lr_scheduler.warmup_steps >= total:
+        yield Finding(
+            f"lr_scheduler.warmup_steps ({config.lr_scheduler.warmup_steps}) covers all {total} steps: TorchTitan "
+            f"shortens the warm-up to {total} and the learning rate never decays",
+            "lower it",
+        )
+
+
+def _loader_notes(config: RunConfig, of_user: Collection[str]) -> Iterator[Finding]:
+    written = [key for key in _OF_ITS_LOADER if key in of_user]
+    if config.data.sources and written:
+        yield Finding(
+            f"{' and '.join(written)}: not used, because [[data.sources]] is given; its loader reads in "
+            "the trainer's own process",
+            "remove what is not used",
+        )
+    validates_own_data = config.data.held_out or config.validation.dataset_path
+    if config.data.sources and config.validation.enable and not validates_own_data:
+        yield Finding(
+            f'validation.dataset = "{config.validation.dataset}" is read by TorchTitan\'s own loader, which may download it',
+            "to validate on your own data, set data.held_out or validation.dataset_path",
+            severity="note",
+        )
+    # [[data.sources]] cannot hold conversations, and would replace the loader of the user's function.
+    if not (config.data.sources or config.training.dataset == "chat" or is_user_base(config.job.base)):
+        yield Finding(
+            f'training.dataset = "{config.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger '
+            "of the samples that were trained on",
+            "use [[data.sources]] to get one",
+            severity="note",
+        )
+
+
+def _base_notes(config: RunConfig) -> Iterator[Finding]:
+    if not config.job.base:
+        return
+    base = base_values(config)
+    changed = [key for key in _MODEL_OF_BASE if get(config, key) != base[key]]
+    changed += [f"model.{key}" for key in custom_keys(config.model)]
+    if changed or config.model.converters:
+        yield Finding(
+            f'job.base = "{config.job.base}" is of another model (see '
+            f"{', '.join(changed or ['model.converters'])}): its attention, conversions and loss are not used, "
+            "but its other settings and a loss class of your own apply",
+            "choose a base of this model to use them",
+            severity="note",
+        )
+
+
+def _unused_outer_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Finding]:
+    sync = config.semi_sync
+    if sync.method in _OUTER_IS_NOT_USED and any(
+        origin not in DEFAULTS for k, origin in origins.items() if k.startswith("semi_sync.outer.")
+    ):
+        yield Finding(
+            f'semi_sync.method = "{sync.method}": [semi_sync.outer] is not used, because '
+            + _OUTER_IS_NOT_USED[sync.method],
+            "remove that table",
+            key="semi_sync.outer",
+        )
+
+
+def _graph_notes(config: RunConfig) -> Iterator[Finding]:
+    if note := graphs_off_note(config):
+        yield Finding(note, "set training.disable_cuda_graphs = true")
+
+
+def _method_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Finding]:
+    sync = config.semi_sync
+    if sync.traits.per_step:
+        if sync.merge.weight != "equal" and origins["semi_sync.merge.weight"] not in DEFAULTS:
+            yield Finding(
+                'semi_sync.merge.weight: has no effect with semi_sync.method = "sync", where all islands have equal '
+                "weight",
+                "remove it",
+            )
+        for key, origin in origins.items():
+            if "semi_sync.guard." in key and origin not in DEFAULTS:
+                yield Finding(
+                    f'{key}: has no effect with semi_sync.method = "sync", which exchanges no deltas',
+                    "remove it",
+                )
+        if any(key.startswith("islands[") and key.endswith(".semi_sync.sync_every") for key in origins):
+            yield Finding(
+                '[[islands]] semi_sync.sync_every: has no effect with semi_sync.method = "sync", which '
+                "averages in every step",
+                "remove it",
+                key="semi_sync.sync_every",
+            )
+        elif config.island.own_sync_every is not None:
+            yield Finding(
+                'island.own_sync_every: has no effect with semi_sync.method = "sync", which averages in every step',
+                "remove it",
+            )
+    elif (
+        not (sync.traits.standalone or config.training.tokens or config.training.cooldown_tokens)
+        and sync.sync_every > config.training.steps
+    ):
+        yield Finding(
+            f"semi_sync.sync_every ({sync.sync_every}) is more than training.steps ({config.training.steps}): "
+            "the islands exchange only once, at the last step",
+            "lower it",
+        )
+    if sync.traits.has_slots:
+        for key, others, is_useless, note in _USELESS:
+            values = [get(config, other) for other in others]
+            if origins[key] not in DEFAULTS and is_useless(get(config, key), *values):
+                yield Finding(note.format(key, *values), "remove it")
+    if sync.traits.standalone and sync.num_islands > 1:
+        yield Finding(
+            f'semi_sync.method = "none": the {sync.num_islands} islands train on their own',
+            'use "diloco" to train one model',
+            severity="note",
+        )
+    if sync.traits.standalone:
+        for key, origin in origins.items():
+            needs_exchange = key.startswith("semi_sync.") and not key.startswith(_WITHOUT_EXCHANGE)
+            if needs_exchange and origin not in DEFAULTS:
+                yield Finding(
+                    f'{key}: has no effect with semi_sync.method = "none", which exchanges nothing',
+                    "remove it",
+                )
+    fixed_shards = sync.fragments > 1 or sync.overlap or sync.traits.hub_clock
+    has_own_sources = config.data.sources and not config.data.shared
+    if has_own_sources and fixed_shards and config.data.assignment != "elastic":
+        yield Finding(
+            'data.shared = false: with semi_sync.fragments above 1, an overlap or method "decoupled", shards are '
+            f"never reassigned, so an island reads only one shard in {sync.num_islands} "
+            "(semi_sync.num_islands), even of a source that no other island has",
+            'set data.assignment = "elastic" to read all shards',
+        )
+
+
+def _monitoring_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Finding]:
+    milestones = config.milestones
+    if config.checkpoint.enable and 0 < milestones.interval < config.checkpoint.interval:
+        yield Finding(
+            f"milestones.interval ({milestones.interval}) is less than checkpoint.interval ({config.checkpoint.interval}): "
+            "an island keeps at most one milestone for each checkpoint",
+            "raise it",
+        )
+    if not milestones.interval and origins["milestones.keep"] not in DEFAULTS:
+        yield Finding("milestones.keep: has no effect without milestones.interval", "remove it")
+    if milestones.command and not config.hub_holds_model and milestones.island not in config.island_ids:
+        yield Finding(
+            f"milestones.command: island {milestones.island} is to run it, but is not one of this file's islands",
+            "set milestones.island",
+        )
+    lacks_hub = config.semi_sync.traits.standalone or not config.transport.traits.uses_hub
+    if config.alerts.has_receiver and lacks_hub:
+        yield Finding(
+            "[alerts]: this run has no hub, so alerts are sent only if `run` starts it",
+            "use a hub to get alerts from a cluster",
+            key="alerts",
+            severity="note",
+        )
+    if config.alerts.ping_file and lacks_hub:
+        yield Finding(
+            "alerts.ping_file: has no effect unless `hub serve` reads this file",
+            "set it in the hub's file",
+            severity="note",
+        )
+
+
+def _pace_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Finding]:
+    sync = config.semi_sync
+    if sync.keep_pace and sync.apply == "overwrite" and origins["semi_sync.apply"] not in DEFAULTS:
+        yield Finding(
+            'semi_sync.apply = "overwrite": has no effect, because semi_sync.keep_pace rebases',
+            "remove it",
+        )
+
+
+def _checkpoint_notes(config: RunConfig) -> Iterator[Finding]:
+    if not config.checkpoint.enable:
+        yield Finding(
+            "checkpoint.enable = false: a stopped run cannot be continued, and the trained model is not saved",
+            "set checkpoint.enable = true",
+        )
+    elif config.checkpoint.last_save_model_only:
+        yield Finding(
+            "checkpoint.last_save_model_only = true: a finished run cannot be continued from its last checkpoint",
+            "set it to false if you may train further",
+            severity="note",
+        )
+
+
+def _expert_notes(config: RunConfig) -> list[Finding]:
+    model = config.model
+    if not model.expert_bias and _may_have_experts(config):
+        return [
+            Finding(
+                "model.expert_bias = false: no routing bias balances the load of the experts",
+                "watch their load, or set it to true",
+                severity="note",
+            )
+        ]
+    shape = flavor_shape(model.name, model.flavor) if model.name in ("qwen3", "gpt_oss") else None
+    if shape is None or not shape.experts or not config.job.require_hf_export:
+        return []
+    return [
+        Finding(
+            f"model.expert_bias: Hugging Face's {model.name} has no routing bias, so `export --format hf` will be refused",
+            "set it to false to train without one",
+            severity="note",
+        )
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +346,17 @@ def _anywhere(config: RunConfig, key: str) -> list[object]:
     return [get(config, key), *(table.settings[key] for table in config.islands if key in table.settings)]
 
 
-def may_have_experts(config: RunConfig) -> bool:
+def _may_have_experts(config: RunConfig) -> bool:
     shape = flavor_shape(config.model.name, config.model.flavor)
     return shape is None or bool(shape.experts) or is_user_base(config.job.base)
 
 
+def _names_validation_data(config: RunConfig) -> bool:
+    return bool(config.validation.dataset_path) or config.validation.dataset != ValidationConfig().dataset
+
+
 def _validates_with_a_loader(config: RunConfig) -> bool:
-    names_data = config.validation.dataset_path or config.validation.dataset != RunConfig().validation.dataset
-    return bool(names_data or not config.data.held_out or is_user_base(config.job.base))
+    return _names_validation_data(config) or not config.data.held_out or is_user_base(config.job.base)
 
 
 NEEDS = (
@@ -53,7 +365,7 @@ NEEDS = (
         "checkpoint.initial_load_path",
         lambda c: any(_anywhere(c, "checkpoint.initial_load_path")),
     ),
-    Need(("debug.moe_force_load_balance",), "a mixture of experts", may_have_experts),
+    Need(("debug.moe_force_load_balance",), "a mixture of experts", _may_have_experts),
     Need(
         ("parallelism.enable_sequence_parallel",),
         "tensor parallelism",
@@ -110,7 +422,8 @@ NEEDS = (
 )
 
 
-def idle_switches(config: RunConfig, written: Collection[str]) -> list[Finding]:
+def _idle_switches(config: RunConfig, written: Collection[str]) -> list[Finding]:
+    """Warn of each boolean key that the user has changed, although the other settings leave it without effect."""
     schema = RunConfig()
     return [
         Finding(f"{key}: has no effect without {need.wording}", "remove it")
@@ -118,28 +431,6 @@ def idle_switches(config: RunConfig, written: Collection[str]) -> list[Finding]:
         for key in need.keys
         if key in written and get(config, key) != get(schema, key) and not need.is_met(config)
     ]
-
-
-# JOINED tuning
-# Warnings about settings that raised a small model's held-out loss (benchmarks/figures.md).
-
-HARMFUL_MOMENTUM = ((5, 0.8), (20, 0.9))
-"""Pairs of a sync interval and the lowest outer momentum that was harmful at it, with two islands."""
-
-STUDIED_LR = 0.7
-"""The outer learning rate of those measurements."""
-
-HARMFUL_AT_LOW_LR = (20, 0.9)
-"""The pair that was also harmful at rates down to 0.2, with the mean and with RDA. A lower rate does not compensate."""
-
-GOSSIP_MOMENTUM = 0.8
-"""The outer momentum at which that rate was harmful to gossip without Mix2."""
-
-ADAPTIVE_MOMENTUM = 0.7
-"""Above this, three equal islands have a momentum of more than 0.9 under the adaptive outer step."""
-
-LONG_INTERVAL = 60
-"""The sync interval at which three unequal islands were no faster than the fastest one alone."""
 
 
 def interval_notes(config: RunConfig) -> list[Finding]:
@@ -159,9 +450,10 @@ def interval_notes(config: RunConfig) -> list[Finding]:
     ]
 
 
-def tuning_notes(config: SemiSyncConfig) -> list[Finding]:
+def _tuning_notes(config: SemiSyncConfig) -> list[Finding]:
     """Warn about too much outer momentum or too high a rate. The evidence covers outer SGD on the mean and on RDA."""
-    outer, traits = config.outer, config.traits
+    outer = config.outer
+    traits = config.traits
     if outer.adaptive and config.merge.method == "rda":
         return [
             Finding(
@@ -208,18 +500,12 @@ def tuning_notes(config: SemiSyncConfig) -> list[Finding]:
     return []
 
 
-# JOINED held_out
-# Detect from the settings alone that a run evaluates on its training data, or its islands on different data.
-
-NOT_HELD_OUT = "so its loss is not a held-out loss"
-HOLD_OUT = "use a separate corpus, or data.held_out"
-
-
-def held_out_warnings(config: RunConfig) -> list[Finding]:
+def _held_out_warnings(config: RunConfig) -> list[Finding]:
     """Return a warning if an island validates on its training.dataset, and if the islands' samples differ."""
     found = []
     for own in island_configs(config):
-        training, validation = own.training, own.validation
+        training = own.training
+        validation = own.validation
         if not validation.enable:
             continue
         paths = {path and os.path.realpath(path) for path in (training.dataset_path, validation.dataset_path)}
@@ -237,21 +523,22 @@ def held_out_warnings(config: RunConfig) -> list[Finding]:
 
 def _different_samples(config: RunConfig) -> list[Finding]:
     """Compare the islands' tables. Paths differ between sites, so `status` compares the data itself."""
-    sizes, data, own_sources = {}, set(), set()
+    sizes = {}
+    data = set()
+    own_sources = set()
     for table, own in zip(config.islands, island_configs(config), strict=False):
-        validation, p = own.validation, own.parallelism
+        validation = own.validation
+        degrees = own.parallelism
         if not validation.enable:
             continue
         ranks = table.nodes * (table.ranks or 1)
-        readers = max(
-            1, ranks // (p.tensor_parallel_degree * p.pipeline_parallel_degree * p.context_parallel_degree)
-        )
+        copies = degrees.tensor_parallel_degree * degrees.pipeline_parallel_degree
+        copies *= degrees.context_parallel_degree
+        readers = max(1, ranks // copies)
         batches = max(0, validation.steps) * own.training.local_batch_size * readers
         sizes[table.id] = validation.sequences or batches or "all"
         data.add((validation.dataset, bool(validation.dataset_path)))
-        if not (
-            own.data.shared or validation.dataset_path or validation.dataset != ValidationConfig().dataset
-        ):
+        if not (own.data.shared or _names_validation_data(own)):
             own_sources.add(frozenset(os.path.basename(os.path.normpath(s.path)) for s in own.data.sources))
     consequence = "so their held-out losses are not comparable"
     if len(data) > 1 or (config.data.held_out and len(own_sources) > 1):
@@ -270,303 +557,3 @@ def _different_samples(config: RunConfig) -> list[Finding]:
             )
         ]
     return []
-
-
-# JOINED warnings
-
-_MODEL_OF_BASE = ("model.name", "model.flavor", "parallelism.expert_parallel_comm_backend")
-
-_WITHOUT_EXCHANGE = (
-    "semi_sync.guard.skip_bad_steps",
-    "semi_sync.method",
-    "semi_sync.num_islands",
-    "semi_sync.outer.",  # one warning covers this table
-)
-
-_OUTER_IS_NOT_USED = {
-    "none": "the islands exchange nothing",
-    "sync": "there is no outer optimizer",
-    "local_sgd": "the islands' parameters are replaced by their mean",
-}
-
-_USELESS: tuple[tuple[str, tuple[str, ...], Callable[..., bool], str], ...] = (
-    (
-        "semi_sync.outer.min_lr_factor",
-        ("semi_sync.outer.schedule",),
-        lambda factor, schedule: schedule == "constant",
-        '{0}: has no effect with semi_sync.outer.schedule = "{1}"',
-    ),
-    (
-        "semi_sync.fragment_by",
-        ("semi_sync.module_fqns_per_fragment",),
-        lambda by, lists: bool(lists),
-        "{0}: has no effect with semi_sync.module_fqns_per_fragment, which defines the fragments",
-    ),
-)
-"""(key, others, when it has no effect, the note)."""
-
-_OF_ITS_LOADER = (
-    "training.dataset",
-    "training.dataset_path",
-    *(key for key in keys() if key.startswith("training.dataloader.")),
-)
-
-
-def _expert_notes(config: RunConfig) -> list[Finding]:
-    model = config.model
-    if not model.expert_bias and may_have_experts(config):
-        return [
-            Finding(
-                "model.expert_bias = false: no routing bias balances the load of the experts",
-                "watch their load, or set it to true",
-                severity="note",
-            )
-        ]
-    shape = flavor_shape(model.name, model.flavor) if model.name in ("qwen3", "gpt_oss") else None
-    if shape is None or not shape.experts or not config.job.require_hf_export:
-        return []
-    return [
-        Finding(
-            f"model.expert_bias: Hugging Face's {model.name} has no routing bias, so `export --format hf` will be refused",
-            "set it to false to train without one",
-            severity="note",
-        )
-    ]
-
-
-def notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding]:
-    """Return the warnings and notes for a configuration; ``origins`` as in `Resolved`."""
-    return [*setting_notes(config, origins), *held_out_warnings(config), *budget_warnings(config)]
-
-
-def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding]:
-    """Return those `notes` that follow from one island's settings alone."""
-    c = config
-    found = []
-    if c.training.dtype == "bfloat16":
-        found.append(
-            Finding(
-                'training.dtype = "bfloat16": updates that are small relative to a weight are rounded away, and the '
-                "weights of norm layers may never change",
-                '"float32" with training.mixed_precision_param = "bfloat16" '
-                "computes as fast and keeps those updates",
-            )
-        )
-    if c.training.tokens and origins["training.steps"] == COMMAND_LINE != origins["training.tokens"]:
-        found.append(
-            Finding(
-                f"training.steps only sets the learning-rate schedule, and the run ends after training.tokens "
-                f"({c.training.tokens:,})",
-                f"for a run of {c.training.steps} steps, add --training.tokens none",
-            )
-        )
-    total = c.lr_scheduler.total_steps or c.training.steps
-    if c.lr_scheduler.warmup_steps >= total:
-        found.append(
-            Finding(
-                f"lr_scheduler.warmup_steps ({c.lr_scheduler.warmup_steps}) covers all {total} steps: TorchTitan "
-                f"shortens the warm-up to {total} and the learning rate never decays",
-                "lower it",
-            )
-        )
-    of_user = written_keys(c, origins)
-    written = [key for key in _OF_ITS_LOADER if key in of_user]
-    if c.data.sources and written:
-        found.append(
-            Finding(
-                f"{' and '.join(written)}: not used, because [[data.sources]] is given; its loader reads in "
-                "the trainer's own process",
-                "remove what is not used",
-            )
-        )
-    if c.data.sources and c.validation.enable and not (c.data.held_out or c.validation.dataset_path):
-        found.append(
-            Finding(
-                f'validation.dataset = "{c.validation.dataset}" is read by TorchTitan\'s own loader, which may download it',
-                "to validate on your own data, set data.held_out or validation.dataset_path",
-                severity="note",
-            )
-        )
-    # [[data.sources]] cannot hold conversations, and would replace the loader of the user's function.
-    if not (c.data.sources or c.training.dataset == "chat" or is_user_base(c.job.base)):
-        found.append(
-            Finding(
-                f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger '
-                "of the samples that were trained on",
-                "use [[data.sources]] to get one",
-                severity="note",
-            )
-        )
-    if c.job.base:
-        base = base_values(c)
-        changed = [key for key in _MODEL_OF_BASE if get(c, key) != base[key]]
-        changed += [f"model.{key}" for key in custom_keys(c.model)]
-        if changed or c.model.converters:
-            found.append(
-                Finding(
-                    f'job.base = "{c.job.base}" is of another model (see '
-                    f"{', '.join(changed or ['model.converters'])}): its attention, conversions and loss are not used, "
-                    "but its other settings and a loss class of your own apply",
-                    "choose a base of this model to use them",
-                    severity="note",
-                )
-            )
-    if c.semi_sync.method in _OUTER_IS_NOT_USED and any(
-        origin not in DEFAULTS for k, origin in origins.items() if k.startswith("semi_sync.outer.")
-    ):
-        found.append(
-            Finding(
-                f'semi_sync.method = "{c.semi_sync.method}": [semi_sync.outer] is not used, because '
-                + _OUTER_IS_NOT_USED[c.semi_sync.method],
-                "remove that table",
-                key="semi_sync.outer",
-            )
-        )
-    if note := graphs_off_note(c):
-        found.append(Finding(note, "set training.disable_cuda_graphs = true"))
-    if c.semi_sync.traits.per_step:
-        if c.semi_sync.merge.weight != "equal" and origins["semi_sync.merge.weight"] not in DEFAULTS:
-            found.append(
-                Finding(
-                    'semi_sync.merge.weight: has no effect with semi_sync.method = "sync", where all islands have equal '
-                    "weight",
-                    "remove it",
-                )
-            )
-        found += [
-            Finding(
-                f'{key}: has no effect with semi_sync.method = "sync", which exchanges no deltas', "remove it"
-            )
-            for key, origin in origins.items()
-            if "semi_sync.guard." in key and origin not in DEFAULTS
-        ]
-        if any(key.startswith("islands[") and key.endswith(".semi_sync.sync_every") for key in origins):
-            found.append(
-                Finding(
-                    '[[islands]] semi_sync.sync_every: has no effect with semi_sync.method = "sync", which '
-                    "averages in every step",
-                    "remove it",
-                    key="semi_sync.sync_every",
-                )
-            )
-        elif c.island.own_sync_every is not None:
-            found.append(
-                Finding(
-                    'island.own_sync_every: has no effect with semi_sync.method = "sync", which averages in every step',
-                    "remove it",
-                )
-            )
-    elif (
-        not (c.semi_sync.traits.standalone or c.training.tokens or c.training.cooldown_tokens)
-        and c.semi_sync.sync_every > c.training.steps
-    ):
-        found.append(
-            Finding(
-                f"semi_sync.sync_every ({c.semi_sync.sync_every}) is more than training.steps ({c.training.steps}): "
-                "the islands exchange only once, at the last step",
-                "lower it",
-            )
-        )
-    if c.semi_sync.traits.has_slots:
-        found += [
-            Finding(note.format(key, *(get(c, k) for k in also)), "remove it")
-            for key, also, useless, note in _USELESS
-            if origins[key] not in DEFAULTS and useless(get(c, key), *(get(c, k) for k in also))
-        ]
-    if c.semi_sync.traits.standalone and c.semi_sync.num_islands > 1:
-        found.append(
-            Finding(
-                f'semi_sync.method = "none": the {c.semi_sync.num_islands} islands train on their own',
-                'use "diloco" to train one model',
-                severity="note",
-            )
-        )
-    if c.semi_sync.traits.standalone:
-        found += [
-            Finding(
-                f'{key}: has no effect with semi_sync.method = "none", which exchanges nothing', "remove it"
-            )
-            for key, origin in origins.items()
-            if key.startswith("semi_sync.")
-            and not key.startswith(_WITHOUT_EXCHANGE)
-            and origin not in DEFAULTS
-        ]
-    fixed_shards = c.semi_sync.fragments > 1 or c.semi_sync.overlap or c.semi_sync.traits.hub_clock
-    if c.data.sources and not c.data.shared and fixed_shards and c.data.assignment != "elastic":
-        found.append(
-            Finding(
-                'data.shared = false: with semi_sync.fragments above 1, an overlap or method "decoupled", shards are '
-                f"never reassigned, so an island reads only one shard in {c.semi_sync.num_islands} "
-                "(semi_sync.num_islands), even of a source that no other island has",
-                'set data.assignment = "elastic" to read all shards',
-            )
-        )
-    found += membership_notes(c)
-    found += quorum_notes(c, of_user)
-    if c.checkpoint.enable and 0 < c.milestones.interval < c.checkpoint.interval:
-        found.append(
-            Finding(
-                f"milestones.interval ({c.milestones.interval}) is less than checkpoint.interval ({c.checkpoint.interval}): "
-                "an island keeps at most one milestone for each checkpoint",
-                "raise it",
-            )
-        )
-    if not c.milestones.interval and origins["milestones.keep"] not in DEFAULTS:
-        found.append(Finding("milestones.keep: has no effect without milestones.interval", "remove it"))
-    if c.milestones.command and not c.hub_holds_model and c.milestones.island not in c.island_ids:
-        found.append(
-            Finding(
-                f"milestones.command: island {c.milestones.island} is to run it, but is not one of this file's islands",
-                "set milestones.island",
-            )
-        )
-    if c.alerts.has_receiver and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
-        found.append(
-            Finding(
-                "[alerts]: this run has no hub, so alerts are sent only if `run` starts it",
-                "use a hub to get alerts from a cluster",
-                key="alerts",
-                severity="note",
-            )
-        )
-    if c.alerts.ping_file and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
-        found.append(
-            Finding(
-                "alerts.ping_file: has no effect unless `hub serve` reads this file",
-                "set it in the hub's file",
-                severity="note",
-            )
-        )
-    found += idle_switches(c, of_user)
-    found += _expert_notes(c)
-    found += merging_notes(c)
-    if (
-        c.semi_sync.keep_pace
-        and c.semi_sync.apply == "overwrite"
-        and origins["semi_sync.apply"] not in DEFAULTS
-    ):
-        found.append(
-            Finding(
-                'semi_sync.apply = "overwrite": has no effect, because semi_sync.keep_pace rebases',
-                "remove it",
-            )
-        )
-    found += codec_notes(c)
-    found += tuning_notes(c.semi_sync)
-    found += interval_notes(c)
-    if not c.checkpoint.enable:
-        found.append(
-            Finding(
-                "checkpoint.enable = false: a stopped run cannot be continued, and the trained model is not saved",
-                "set checkpoint.enable = true",
-            )
-        )
-    elif c.checkpoint.last_save_model_only:
-        found.append(
-            Finding(
-                "checkpoint.last_save_model_only = true: a finished run cannot be continued from its last checkpoint",
-                "set it to false if you may train further",
-                severity="note",
-            )
-        )
-    return found

@@ -1,10 +1,11 @@
-"""Find and load site profiles.
+"""The schema of site profiles, and how they are found and loaded.
 
 Three files named NAME.toml are merged, with later ones taking precedence: the bundled file, the project's in `sites`
 beside the run's file, and the user's in `~/.config/torchtitan-diloco/sites`.
 
-Files contain keys of `schema.Site`. Bundled files group them by confidence and month: `[documented.2026-08]` by the site
-or vendor, `[seen.2026-08]` in public files of runs there, or `[unsure.2026-08]`.
+Files contain keys of `Site`. Every key has a default, so a new site sets only the values that differ. Bundled files group
+them by confidence and month: `[documented.2026-08]` by the site or vendor, `[seen.2026-08]` in public files of runs
+there, or `[unsure.2026-08]`.
 """
 
 import re
@@ -28,8 +29,11 @@ from torchtitan_diloco.errors import UserError, os_reason
 from torchtitan_diloco.util.files import config_folder
 from torchtitan_diloco.util.units import seconds
 
-# JOINED schema
-# Schema of a site profile. Every key has a default, so a new site sets only the values that differ.
+SHIPPED = Path(__file__).parent
+CONFIDENCE = ("documented", "seen", "unsure")
+_FREE_TEXT = ("setup", "notes", "title", "gpu")
+_EXPANDED_IN_JOB = ("srun", "binds", "node_local_dir", "nccl_ifname", "nccl_ib_hca", "gloo_ifname", "proxy")
+_MONTH = re.compile(r"\d{4}-(0[1-9]|1[0-2])")
 
 Network = Literal["mutual", "outbound", "proxy", "login", "closed"]
 
@@ -176,15 +180,6 @@ class Site:
         return [each for each in self.queues if each.partition in ("", partition) and each.qos == qos]
 
 
-# JOINED profiles
-
-SHIPPED = Path(__file__).parent
-CONFIDENCE = ("documented", "seen", "unsure")
-_FREE_TEXT = ("setup", "notes", "title", "gpu")
-_EXPANDED_IN_JOB = ("srun", "binds", "node_local_dir", "nccl_ifname", "nccl_ib_hca", "gloo_ifname", "proxy")
-_MONTH = re.compile(r"\d{4}-(0[1-9]|1[0-2])")
-
-
 @dataclass(frozen=True, slots=True)
 class Origin:
     """The source of a value. ``confidence`` is one of `CONFIDENCE` or ""; ``checked`` is a month."""
@@ -236,7 +231,8 @@ def load_site(name: str, near: Path | None = None) -> Profile:
     for file in (folder / f"{name}.toml" for folder in folders(near)):
         if file.is_file():
             for key, value, origin in _read(file):
-                values[key], origins[key] = value, origin
+                values[key] = value
+                origins[key] = origin
     return Profile(name, Site(**values), origins)
 
 
@@ -261,7 +257,8 @@ def _read(file: Path) -> Iterator[tuple[str, Any, Origin]]:
     except OSError as error:
         raise UserError(f"{file}: cannot be read: {os_reason(error).lower()}") from None
     try:
-        document, lines = tomli.loads(text), key_lines(text)
+        document = tomli.loads(text)
+        lines = key_lines(text)
     except ValueError as error:
         problems.add_syntax_error(text, error)
         problems.raise_if_any()
@@ -277,7 +274,7 @@ def _read(file: Path) -> Iterator[tuple[str, Any, Origin]]:
 
 
 def _tables(document: dict[str, Any], reader: Reader) -> Iterator[tuple[KeyPath, str, str, dict[str, Any]]]:
-    """(path, confidence, month, content) of each table that holds keys of a site."""
+    """Yield (path, confidence, month, content) of each table that holds keys of a site."""
     yield (), "", "", {name: value for name, value in document.items() if name not in CONFIDENCE}
     for confidence in document.keys() & set(CONFIDENCE):
         months = document[confidence]
@@ -305,7 +302,8 @@ def _values(written: dict[str, Any], path: KeyPath, reader: Reader) -> dict[str,
     for i, variable in enumerate(values.get("env", ())):
         if not re.fullmatch(r"[A-Za-z_]\w*=.*", variable):
             reader.problem((*path, "env", i), f'must be "NAME=value", got "{variable}"')
-    if not re.fullmatch(r"([0-9]{1,2}(\.[0-9]+)*)?", cuda := values.get("driver_cuda", "")):
+    cuda = values.get("driver_cuda", "")
+    if not re.fullmatch(r"([0-9]{1,2}(\.[0-9]+)*)?", cuda):
         reader.problem((*path, "driver_cuda"), f'must be a CUDA version such as "12.2", got "{cuda}"')
     if (rate := values.get("fabric_gbit")) is not None and rate < 1:
         reader.problem((*path, "fabric_gbit"), f"must be at least 1, got {rate}")

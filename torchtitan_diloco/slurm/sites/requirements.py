@@ -1,4 +1,4 @@
-"""Check a run's transport against the network restrictions of its sites."""
+"""What a site requires of a run: a transport that its network allows, and the build of PyTorch that its GPUs need."""
 
 import shlex
 from collections.abc import Iterator, Mapping
@@ -12,7 +12,9 @@ from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.slurm.sites.profiles import Profile, Site, load_site, site_names
 
-# JOINED requirements
+ROCM_INDEX = "https://download.pytorch.org/whl/rocm7.2"
+CUDA_12_INDEX = "https://download.pytorch.org/whl/cu126"
+IMAGE = "torchtitan-diloco.sif"
 
 
 def sites_of(config: RunConfig, near: Path | None = None) -> dict[int, Profile]:
@@ -37,7 +39,7 @@ def config_at(config: RunConfig, site: Profile) -> RunConfig:
     return replace(config, transport=replace(config.transport, kind=kind_at(config, site)))
 
 
-def broken_at(config: RunConfig, site: Profile) -> Iterator[str]:
+def _broken_at(config: RunConfig, site: Profile) -> Iterator[str]:
     """Yield the rules that an island's settings break once its site has replaced the transport."""
     if kind_at(config, site) != config.transport.kind:
         for keys, message in broken_relations(config_at(config, site)):
@@ -46,36 +48,27 @@ def broken_at(config: RunConfig, site: Profile) -> Iterator[str]:
 
 def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterator[Finding]:
     """Yield each reason why islands at these sites cannot communicate. Islands at one site can always connect."""
-    method, kind = config.semi_sync.method, config.transport.kind
-    if method_traits(method).standalone:
+    method = config.semi_sync.method
+    kind = config.transport.kind
+    traits = method_traits(method)
+    if traits.standalone:
         return
     apart = {i: site.name for i, site in sites.items() if site.site.network != "mutual"}
-    if (
-        (method_traits(method).per_step or transport_traits(kind).peer_to_peer)
-        and apart
-        and len({site.name for site in sites.values()}) > 1
-    ):
-        what = (
-            f'semi_sync.method = "{method}"'
-            if method_traits(method).per_step
-            else f'transport.kind = "{kind}"'
-        )
-        instead = '"diloco" with transport.kind = "hub"' if method_traits(method).per_step else '"hub"'
-        yield (
-            Finding(
-                f"{what} needs nodes that reach one another, but the nodes of {_named(apart)} accept no connections from "
-                f"outside",
-                f"use {instead}, which needs only outbound connections",
-            )
+    needs_peers = traits.per_step or transport_traits(kind).peer_to_peer
+    if needs_peers and apart and len({site.name for site in sites.values()}) > 1:
+        what = f'semi_sync.method = "{method}"' if traits.per_step else f'transport.kind = "{kind}"'
+        instead = '"diloco" with transport.kind = "hub"' if traits.per_step else '"hub"'
+        yield Finding(
+            f"{what} needs nodes that reach one another, but the nodes of {_named(apart)} accept no connections from "
+            f"outside",
+            f"use {instead}, which needs only outbound connections",
         )
     files = {i: site.name for i, site in sites.items() if kind_at(config, site) != kind}
     if files and not config.transport.dir:
-        yield (
-            Finding(
-                f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network",
-                "set transport.dir to a folder at that site, through which the island exchanges files with the hub "
-                "(docs/guides/spool.md)",
-            )
+        yield Finding(
+            f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network",
+            "set transport.dir to a folder at that site, through which the island exchanges files with the hub "
+            "(docs/guides/spool.md)",
         )
 
 
@@ -84,19 +77,11 @@ def transport_errors(config: RunConfig, site: Profile, near: Path) -> list[Findi
     sites = sites_of(config, near) | {config.island.id: site}
     if between_sites := list(broken_transport(config, sites)):
         return between_sites
-    return [Finding(why, "correct that setting for this island") for why in broken_at(config, site)]
+    return [Finding(why, "correct that setting for this island") for why in _broken_at(config, site)]
 
 
 def _named(islands: Mapping[int, str]) -> str:
     return " and ".join(f"{site} (island {i})" for i, site in islands.items())
-
-
-# JOINED install
-# The build of PyTorch that a site's GPUs need, and the command that installs it.
-
-ROCM_INDEX = "https://download.pytorch.org/whl/rocm7.2"
-CUDA_12_INDEX = "https://download.pytorch.org/whl/cu126"
-IMAGE = "torchtitan-diloco.sif"
 
 
 def torch_index(site: Site) -> str:
