@@ -251,7 +251,8 @@ def _listed(near: Path | None) -> str:
 def _read(file: Path) -> Iterator[tuple[str, Any, Origin]]:
     """Yield (key, value, origin) for each entry of a file. Raise ConfigError if the file is invalid."""
     shipped = file.parent == SHIPPED
-    problems = Problems(f"{SHIPPED.parent.name}/{SHIPPED.name}/{file.name}" if shipped else str(file))
+    install_folder = SHIPPED.parents[2]
+    problems = Problems(str(file.relative_to(install_folder) if shipped else file))
     try:
         text = file.read_text(encoding="utf-8-sig", errors="replace")
     except OSError as error:
